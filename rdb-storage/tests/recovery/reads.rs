@@ -1,8 +1,6 @@
 //! The caches never change what a read returns, and a miss does not hold up the runtime.
 
 use std::{
-    fs,
-    path::Path,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -10,8 +8,6 @@ use std::{
 
 use bytes::Bytes;
 use rdb_storage::{Engine, Family, KeyRange, RocksEngine, RocksOptions, View, WriteBatch};
-
-use tempfile::TempDir;
 
 use super::open;
 
@@ -28,8 +24,13 @@ fn put(engine: &RocksEngine, family: Family, keys: impl IntoIterator<Item = Byte
 }
 
 /// Rows in three files, with nothing cached. The files stay unchanged while the guard lives.
-fn cold() -> (Arc<RocksEngine>, (impl Sized, TempDir)) {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+/// tmpfs cannot read without waiting, so every block that RocksDB lacks is a miss.
+fn cold() -> (Arc<RocksEngine>, impl Sized) {
+    let parent = if cfg!(target_os = "linux") { "/dev/shm".into() } else { std::env::temp_dir() };
+    cold_in(tempfile::tempdir_in(parent).expect("a temporary directory"))
+}
+
+fn cold_in(directory: tempfile::TempDir) -> (Arc<RocksEngine>, impl Sized) {
     let engine = open(directory.path()).expect("a new database");
     // When a scan releases the oldest snapshot, RocksDB rewrites the bottommost files, and the new ones are not cached.
     let oldest = engine.snapshot();
@@ -37,17 +38,8 @@ fn cold() -> (Arc<RocksEngine>, (impl Sized, TempDir)) {
         put(&engine, Family::Data, (first..ROWS).step_by(3).map(key), &[7; 100]);
         engine.flush().expect("there is disk space");
     }
-    clear_caches(&engine, directory.path());
-    (Arc::new(engine), (oldest, directory))
-}
-
-/// Makes the next read of each block wait for the disk.
-fn clear_caches(engine: &RocksEngine, directory: &Path) {
     engine.clear_cache();
-    #[cfg(target_os = "linux")]
-    for file in fs::read_dir(directory).unwrap().flat_map(|it| fs::File::open(it?.path())) {
-        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
-    }
+    (Arc::new(engine), (oldest, directory))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -61,14 +53,13 @@ async fn other_tasks_run_during_reads_that_miss_the_cache() {
         },
     ];
     for read in reads {
-        let (engine, guard) = cold();
-        let directory = guard.1.path().to_owned();
+        let (engine, _guard) = cold();
         // This task never yields, so the other one runs only if a read gives up the only worker.
         let reader = tokio::spawn(async move {
             let (other, began) = (tokio::spawn(async {}), Instant::now());
             while !other.is_finished() {
                 assert!(began.elapsed() < Duration::from_secs(30), "the runtime is blocked");
-                clear_caches(&engine, &directory);
+                engine.clear_cache();
                 assert!(read(&engine));
             }
         });
@@ -153,24 +144,32 @@ async fn scan_leaves_the_runtime_at_a_long_run_of_tombstones() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_read_stays_on_the_runtime_if_the_page_cache_has_its_block() {
-    let (engine, guard) = cold();
-    let current = fs::File::open(guard.1.path().join("CURRENT")).unwrap();
-    let (mut byte, flags) = ([0], rustix::io::ReadWriteFlags::NOWAIT);
-    let read = rustix::io::preadv2(current, &mut [std::io::IoSliceMut::new(&mut byte)], 0, flags);
-    if read == Err(rustix::io::Errno::OPNOTSUPP) {
+    use rustix::io::{Errno, ReadWriteFlags, preadv2};
+    use std::fs::{self, File};
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_owned();
+    let (engine, _guard) = cold_in(directory);
+    let (file, mut byte) = (File::open(path.join("CURRENT")).unwrap(), [0]);
+    let read = preadv2(file, &mut [std::io::IoSliceMut::new(&mut byte)], 0, ReadWriteFlags::NOWAIT);
+    if read == Err(Errno::OPNOTSUPP) {
         return rdb_skip::skip(rdb_skip::Missing::Optional("a file system with RWF_NOWAIT"));
     }
-    let misses = || {
+    let misses = |drops_pages: bool| {
         engine.clear_cache();
+        let files = fs::read_dir(&path).unwrap().flat_map(|it| File::open(it?.path()));
+        for file in files.filter(|_| drops_pages) {
+            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+        }
         let before = engine.stats().blocking_reads;
         for number in (0..ROWS).step_by(100) {
             assert_eq!(engine.get(Family::Data, &key(number)).unwrap().unwrap(), [7; 100][..]);
         }
         engine.stats().blocking_reads - before
     };
-    assert!(misses() > 0);
-    // A background thread, or another test of this process, may be waiting for the disk.
-    assert!((0..100).any(|_| misses() == 0));
+    // A fast disk may answer before the kernel gives up, and another thread of this process may be waiting for the disk.
+    assert!((0..100).any(|_| misses(true) > 0));
+    assert!((0..100).any(|_| misses(false) == 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -234,13 +233,13 @@ fn request_ids_from_before_a_restart_are_still_found() {
 
 #[test]
 fn keys_are_not_probed_while_most_lookups_need_a_file() {
-    let (engine, guard) = cold();
+    let (engine, _guard) = cold();
     // A key beyond every file needs no read, so a probe would settle it.
     let is_probed = |number| engine.uncached(&mut [key(number)].into_iter()).is_empty();
     engine.load(&[key(0)], usize::MAX);
     assert!(is_probed(ROWS));
     for number in 0..64 {
-        clear_caches(&engine, guard.1.path());
+        engine.clear_cache();
         engine.load(&[key(number)], usize::MAX);
     }
     assert!(!is_probed(ROWS + 1));
