@@ -30,7 +30,7 @@ use rdb_runtime::error::{Error, Outcome};
 use rdb_types::ShardSet;
 use rdb_types::collection::Kind;
 use rdb_types::{Atomics, Reason, Record};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::watch;
