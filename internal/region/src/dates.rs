@@ -32,18 +32,24 @@ const DUE_WITHIN_MS: u64 = 1000;
 pub struct Due {
     /// They have a smaller clock lead than this one.
     pub lead: Shift,
+    /// Their span of cluster time. It continues the last one, so that dates which cannot move are not tried forever.
+    after_ms: u64,
     through_ms: u64,
 }
 
 impl Due {
     /// The dates to postpone before the time reaches `now_ms`, given that those of `self` have been. Without a clock lead there are none.
     pub fn next(self, lead: Shift, now_ms: u64) -> Option<Due> {
-        let is_done = lead == self.lead && now_ms + DUE_WITHIN_MS <= self.through_ms;
-        (lead.0 > 0 && !is_done).then_some(Due { lead, through_ms: now_ms + 2 * DUE_WITHIN_MS })
+        let after_ms = if lead == self.lead { self.through_ms } else { 0 };
+        let through_ms = now_ms + 2 * DUE_WITHIN_MS;
+        (lead.0 > 0 && now_ms + DUE_WITHIN_MS > after_ms).then_some(Due {
+            lead,
+            after_ms,
+            through_ms,
+        })
     }
 
     /// The index rows of a namespace, in batches. Those up to `passed_ms` are left out, because no key comes back.
-    /// Each row is listed once, so one that cannot move blocks nothing.
     pub fn batches(
         self,
         view: &dyn View,
@@ -51,7 +57,8 @@ impl Due {
         namespace: NamespaceId,
         passed_ms: u64,
     ) -> impl Iterator<Item = Result<Vec<Bytes>, StorageError>> + Send {
-        let mut rest = layout::all_dates(home, namespace);
+        let (mut rest, passed_ms) =
+            (layout::all_dates(home, namespace), passed_ms.max(self.after_ms));
         let mut next = move || {
             while let Some((first, _)) =
                 view.scan(Family::Expiry, &rest, false).next().transpose()?

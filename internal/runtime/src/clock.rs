@@ -352,7 +352,9 @@ impl StoreClock {
             (SkewState::Unconfirmed(_), _)
                 if is_fine && (1..=last_lead_ms).contains(&stored_ms.saturating_sub(wall_ms)) =>
             {
-                (self.known_since_ms.saturating_sub(wall_ms).max(last_lead_ms), last_lead_ms)
+                // Within one boot, the uptime shows how much of it was a step instead.
+                let least_ms = if self.knows_time { 0 } else { last_lead_ms };
+                (self.known_since_ms.saturating_sub(wall_ms).max(least_ms), last_lead_ms)
             }
             (SkewState::Unconfirmed(_), _) => (self.known_since_ms.saturating_sub(wall_ms), 0),
             (_, offset_ms) => (offset_ms.saturating_sub(wall_ms), compared.lead_ms),

@@ -58,8 +58,9 @@ use rdb_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{SetOnce, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use writer::Job;
@@ -208,9 +209,9 @@ struct Shared {
     compare_limiters: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
     /// The time of the last request from each replica that is syncing a namespace from here.
     syncing: Mutex<BTreeMap<(NamespaceId, StoreId), Instant>>,
-    /// Set once the dates that came due while the store was stopped have been postponed. Until then their keys would seem absent.
-    readable: SetOnce<()>,
-    /// The namespaces in which that had to wait, because they were being sealed. Such a seal would expire the keys, so it must abort.
+    /// Set from the start until the dates that are due have been postponed, and whenever more are. Their keys would seem absent.
+    is_postponing: AtomicBool,
+    /// The namespaces in which that had to wait at the start, because they were being sealed. Such a seal would expire the keys, so it must abort.
     unpostponed: Mutex<BTreeSet<NamespaceId>>,
     started: Instant,
     stop: CancellationToken,
@@ -268,7 +269,7 @@ impl Eventual {
         let push_limiter = AdmissionLimiter::within(QUEUE_CAPACITY, &core.queue_budgets.pushes);
         let (sender, inbox) = mpsc::channel(QUEUE_CAPACITY + write_limiter.max_permits());
         let tail = Mutex::new(Tail::new(core.tail_budget.clone()));
-        let readable = SetOnce::new_with((core.clock.lead().0 == 0).then_some(()));
+        let is_postponing = AtomicBool::new(core.clock.lead().0 > 0);
         let shared = Arc::new(Shared {
             core,
             region,
@@ -290,7 +291,7 @@ impl Eventual {
             seal_asked_at: Mutex::default(),
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
-            readable,
+            is_postponing,
             unpostponed: Mutex::default(),
             started: Instant::now(),
             stop,
@@ -372,17 +373,17 @@ impl Eventual {
         self.0.state(namespace).vector.clone()
     }
 
-    /// Waits until the dates that came due while the store was stopped have been postponed.
+    /// Waits until the dates that are due have been postponed.
     pub(crate) async fn await_dates(&self, deadline: Instant) -> Result<(), Error> {
-        let readable = &self.0.readable;
-        if readable.initialized()
-            || Box::pin(tokio::time::timeout_at(deadline, readable.wait())).await.is_ok()
-        {
-            return Ok(());
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
+        while self.0.is_postponing.load(Ordering::Acquire) {
+            if Instant::now() + POLL_INTERVAL >= deadline {
+                let why = "this store is moving expiry dates, because the clocks were set back; try again";
+                return Err(Error::new(Reason::NotReady, why).with("region", self.0.region));
+            }
+            Box::pin(tokio::time::sleep(POLL_INTERVAL)).await;
         }
-        let why =
-            "this store is still moving expiry dates, because the clocks were set back; try again";
-        Err(Error::new(Reason::NotReady, why).with("region", self.0.region))
+        Ok(())
     }
 
     /// The timestamp against which local reads check expiry.

@@ -333,6 +333,18 @@ async fn cluster_time_runs_on_through_a_step_and_a_restart() {
     assert_eq!(state, (ahead(9_000 + 2 * HOUR), Shift(0)));
 }
 
+#[tokio::test]
+async fn a_forward_step_during_a_stop_reduces_the_lead_and_ages_no_key() {
+    let fixture = clock_of(Arc::new(MemoryEngine::new()), NOW, 1, 0);
+    fixture.clock.joined(1);
+    fixture.step_wall(-3 * HOUR);
+    fixture.clock.compare();
+    fixture.clock.reserve(1).await.unwrap();
+    let again = clock_of(fixture.engine.clone(), ahead(9_000 - 2 * HOUR), 1, 9_000);
+    again.clock.joined(1);
+    assert_eq!((again.clock.cluster_ms(), again.clock.lead()), (NOW + 9_000, Shift(2 * HOUR)));
+}
+
 /// A machine without a battery boots in the past. That lead must not be added to the right time after the next boot.
 #[tokio::test]
 async fn a_reboot_does_not_carry_over_a_positive_lead() {

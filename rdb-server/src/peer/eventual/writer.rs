@@ -35,6 +35,7 @@ use rdb_types::{Epoch, NamespaceId, Timestamp};
 use round::Round;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -112,13 +113,12 @@ pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
             return stop_store(&shared, &error);
         }
     }
-    if !shared.readable.initialized() {
+    if shared.is_postponing.load(Ordering::Acquire) {
         let served = BTreeSet::from_iter(shared.served().into_keys());
         shared.unpostponed.lock().clone_from(&served);
         if let Err(error) = dates::postpone(&shared, &mut writer_state, served).await {
             return stop_store(&shared, &error);
         }
-        let _ = shared.readable.set(());
     }
     let mut inbox = Inbox::new(receiver);
     loop {

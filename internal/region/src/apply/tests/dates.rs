@@ -112,6 +112,9 @@ fn due_dates_are_listed_once_and_move_without_advancing_the_time() {
     let batches = due.batches(&region.engine, region.state.home(), namespace, T0 + 500);
     let batches = Vec::from_iter(batches.map(Result::unwrap));
     assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [256, 44]);
+    let next = due.next(Shift(7000), T0 + 60_000).unwrap();
+    let later = next.batches(&region.engine, region.state.home(), namespace, 0);
+    assert_eq!(Vec::from_iter(later.map(|it| it.unwrap().len())), [1]);
     for dates in batches {
         region.run(command::Kind::Tick(raft::Tick { timestamp: 0, dates, clock_lead_ms: 7000 }));
     }

@@ -25,8 +25,10 @@ impl EventualApplier<'_> {
         (epoch, timestamp): (Epoch, Timestamp),
     ) -> Result<bool, StorageError> {
         let Some((global, ..)) = layout::parse_date(row) else { return Ok(false) };
-        // A sync may have delivered a field, but not yet its header.
-        let Some(state) = self.state(global.namespace()).filter(|it| it.partial.is_empty()) else {
+        // A sync may have delivered a field, but not yet its header. A date that is due cannot wait, and the source moves such a field.
+        let Some(state) =
+            self.state(global.namespace()).filter(|it| is_due || it.partial.is_empty())
+        else {
             return Ok(false);
         };
         let mut moment = Moment::new(state, epoch, timestamp, 0);

@@ -7,6 +7,7 @@ use rdb_runtime::disk_space::Level;
 use rdb_types::NamespaceId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
 /// Returns once the time may advance in these namespaces. An `Err` is fatal to the store.
@@ -31,6 +32,7 @@ pub(super) async fn postpone(
                 if shared.core.disk_levels.local() == Level::Full || !is_open() {
                     break;
                 }
+                shared.is_postponing.store(true, Ordering::Release);
                 reserve(shared, state, BTreeMap::from([(namespace, rows.len() as u64)])).await?;
                 let (lead, reply) = (Some(due.lead), oneshot::channel().0);
                 let job = Job::MoveDates { namespace, rows, lead, is_due: true, reply };
@@ -43,5 +45,6 @@ pub(super) async fn postpone(
         }
         shared.unpostponed.lock().remove(&namespace);
     }
+    shared.is_postponing.store(false, Ordering::Release);
     Ok(())
 }
