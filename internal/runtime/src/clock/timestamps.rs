@@ -48,6 +48,11 @@ impl StoreClock {
         self.issue_timestamps(count, time).await
     }
 
+    /// Reserves the `count` timestamps that follow the last one, for writes that must not advance the time. Any store may issue those.
+    pub async fn successors(self: &Arc<Self>, count: u64) -> Result<Timestamp, Error> {
+        self.issue_timestamps(count, || Ok(None)).await
+    }
+
     fn skew_error(&self, skew: Skew) -> Error {
         let store = self.store;
         Error::new(

@@ -269,7 +269,11 @@ async fn do_batch(
             let clock = &shared.core.clock;
             let unskewed = after.iter().copied().filter(|seen| clock.is_near(*seen));
             clock.observe(unskewed.max().unwrap_or(Timestamp::ZERO));
-            round.timestamps = shared.core.clock.timestamps_for_writes(count).await;
+            round.timestamps = match job {
+                // It has a batch to itself.
+                Job::MoveDates { is_due: true, .. } => clock.successors(count).await,
+                _ => clock.timestamps_for_writes(count).await,
+            };
         }
         match round.apply(&job) {
             Ok(Ok(outcome)) => responses.push(PendingResponse { job, outcome }),

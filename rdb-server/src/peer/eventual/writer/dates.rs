@@ -1,6 +1,7 @@
 //! Postpones the dates that are [due](rdb_region::dates::Due), before a batch would find them expired.
 //!
-//! Every replica does this for itself, because a write to an expired collection clears it everywhere.
+//! Every replica does this for itself, because a write to an expired collection clears it everywhere. The moves do not
+//! advance the time, so a store can make them while its clock is skewed or unconfirmed.
 
 use super::{Job, Shared, WriterState, do_batch, reserve};
 use rdb_runtime::disk_space::Level;
@@ -22,7 +23,7 @@ pub(super) async fn postpone(
         clock.compared_for_writes().await;
         let is_open = || shared.serving_state(namespace).is_some_and(|it| it.open);
         while let Some(due) = (state.postponed.get(&namespace).copied().unwrap_or_default())
-            .next(clock.lead(), clock.next_timestamp_ms())
+            .next(clock.lead(), clock.hybrid_ms().max(clock.next_timestamp_ms()))
         {
             let passed_ms = shared.state(namespace).expired_through_ms.max(clock.advanced_ms());
             // The maintenance worker reports a corrupt index.
