@@ -56,16 +56,6 @@ impl Redis {
         let caller = self.store.admit_now(context, &Demand::command(namespace))?.caller;
         Ok(Channels { redis: self, context, caller, namespace, counts_locally: false })
     }
-
-    /// Sends the messages of a committed job, unless the leader has. [`Channels::check_publish`] has accepted them.
-    pub(crate) async fn send_published(&self, namespace: &str, done: &crate::jobs::Done) {
-        let count = done.sent_messages + done.published.len() as u64;
-        if count > 0 {
-            self.hub.count_published(count);
-            self.hub.publish_committed(namespace, &done.published, done.first_message_id);
-            self.hub.wait_for_capacity().await;
-        }
-    }
 }
 
 /// The prefix that a grant must cover.

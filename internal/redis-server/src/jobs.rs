@@ -6,7 +6,7 @@
 //!
 //! | Module | Runs on | Purpose |
 //! |---|---|---|
-//! | [`job`], [`storage`], [`reservation`] | any store | evaluates a job; its view of the store; its memory |
+//! | [`job`], [`storage`], [`client`], [`errors`] | any store | evaluates a job; its view of the store; its caller; its errors |
 //! | [`local`] | the client's store | runs a job by itself: reads, and writes that cannot travel |
 //! | [`holds`] | the client's store, and the leader | protects such a job after conflicts |
 //! | [`remote`] | the client's store, and a replica | does the same for a store that has no replica |
@@ -15,7 +15,7 @@
 //! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
 //! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
-//! | [`executor`], [`batch`], [`evaluation`], [`limits`], [`overlap`] | the leader, or the client's store | queues jobs, and runs them in batches |
+//! | [`executor`], [`work`], [`batch`], [`evaluation`], [`limits`], [`overlap`] | the leader, or the client's store | queues jobs, and runs them in batches |
 //! | [`layers`] | the leader | shows a batch the writes of the commits in flight |
 //! | [`messages`] | the leader | sends published messages in commit order |
 //! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
@@ -30,6 +30,8 @@
 
 mod batch;
 mod blocked;
+mod client;
+mod errors;
 mod evaluation;
 mod executor;
 mod forward;
@@ -45,42 +47,33 @@ mod outbox;
 mod overlap;
 mod queues;
 mod remote;
-mod reservation;
 mod storage;
 mod turns;
 mod usage;
+mod work;
 
+pub(crate) use client::{Client, INLINE_SCRIPT_BYTES, Link};
+pub(crate) use errors::is_contended;
 pub(crate) use job::{Done, Job, Watched, is_blocking};
 pub use load::kind_of;
-pub(crate) use local::is_contended;
 pub(crate) use overlap::{MAX_BATCHES, PAUSE, spacing};
-pub use reservation::Reservation;
 pub use storage::{from_abort, to_abort};
 
 use crate::Redis;
 use crate::store::Pending;
-use bytes::Bytes;
 use futures::FutureExt;
 use rdb_proto::raft::{self, RunJobs, RunJobsReply, SyncWaiters, peer_request, peer_response};
 use rdb_redis::script_cache::Scripts;
-use rdb_redis::storage::{Clock, Server};
-use rdb_redis::{script, table};
-use rdb_request::context::RequestContext;
 use rdb_request::locate::{is_cross_group, is_moved, other_shard};
 use rdb_request::shard::ShardRef;
-use rdb_runtime::error::{Error, Outcome};
-use rdb_runtime::tasks;
-use rdb_types::{Mode, Reason, StoreId};
+use rdb_runtime::error::Error;
+use rdb_types::{Mode, StoreId};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore};
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::Semaphore;
 
 /// The most scripts and large transactions that run concurrently, outside batches.
 const THREADS: usize = 8;
-/// A longer script is not compiled on a worker. Lua takes quadratic time for some expressions.
-pub(crate) const INLINE_SCRIPT_BYTES: usize = 4 << 10;
 
 /// The state of all jobs and blocked clients on a store.
 pub(super) struct Jobs {
@@ -119,107 +112,7 @@ impl Default for Jobs {
     }
 }
 
-/// The caller of a job.
-#[derive(Clone)]
-pub(crate) struct Client {
-    pub(crate) context: RequestContext,
-    /// The whole namespace, or while a job runs its shard.
-    pub(crate) shard: ShardRef,
-    /// The id for [`Redis::unblock`].
-    pub(crate) id: i64,
-    pub(crate) server: Arc<dyn Server + Send + Sync>,
-    pub(crate) reservation: Arc<Reservation>,
-    /// Set for a job that [is linked](Job::is_linked).
-    pub(crate) link: Option<Link>,
-}
-
-/// The place of a job among those that its connection has in flight.
-#[derive(Clone)]
-pub(crate) struct Link {
-    pub(crate) id: Bytes,
-    /// The id of the previous job, or empty.
-    pub(crate) follows: Bytes,
-    /// Cancelled once all previous jobs have ended. Until then, this one runs only where `follows` is checked.
-    pub(crate) turn: CancellationToken,
-    /// Notified when this job is sent again, and the same for the previous one.
-    pub(crate) resends: Arc<Notify>,
-    pub(crate) previous_resends: Arc<Notify>,
-}
-
-impl Client {
-    async fn await_turn(&self) {
-        if let Some(link) = &self.link {
-            link.turn.cancelled().await;
-        }
-    }
-
-    /// Compiles and caches a script, and returns its digest. Running an invalid one gives its error.
-    fn load_script(&self, source: &Bytes) -> Option<String> {
-        let scripts = self.server.scripts();
-        let load = || script::load(scripts, source).ok();
-        scripts
-            .digest_of(source)
-            .or_else(|| tasks::in_place(source.len() > INLINE_SCRIPT_BYTES, load))
-    }
-}
-
-/// The store, as a job without a connection sees it.
-struct Host {
-    redis: Arc<Redis>,
-    /// Applies if it is shorter than `resp.script_timeout`.
-    script_timeout: Duration,
-}
-
-impl Server for Host {
-    fn cluster_ms(&self) -> i64 {
-        self.redis.store.cluster_ms()
-    }
-
-    fn clock_lead(&self) -> rdb_types::Shift {
-        self.redis.store.clock_lead()
-    }
-
-    fn seed(&self) -> u64 {
-        rand::RngExt::random(&mut tasks::random())
-    }
-
-    fn max_value_bytes(&self) -> u64 {
-        self.redis.store.settings().max_value_bytes
-    }
-
-    fn scripts(&self) -> &Scripts {
-        &self.redis.jobs.scripts
-    }
-
-    fn script_timeout(&self) -> Duration {
-        self.redis.store.settings().script_timeout.min(self.script_timeout)
-    }
-
-    fn script_clock(&self) -> Clock {
-        || Instant::now().into_std()
-    }
-
-    fn info(&self) -> Vec<(&'static str, String)> {
-        Vec::new()
-    }
-}
-
 impl Redis {
-    fn client_without_connection(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        shard: ShardRef,
-    ) -> Client {
-        Client {
-            context: context.clone(),
-            shard,
-            id: 0,
-            server: Arc::new(Host { redis: self.clone(), script_timeout: Duration::MAX }),
-            reservation: Arc::new(Reservation::open(&self.buffers)),
-            link: None,
-        }
-    }
-
     /// Runs a job where it belongs, and sends the messages that it published.
     pub(crate) async fn run_job(
         self: &Arc<Self>,
@@ -267,6 +160,16 @@ impl Redis {
         Ok(done)
     }
 
+    /// Sends the messages of a committed job, unless the leader has. They were checked as the job ran.
+    async fn send_published(&self, namespace: &str, done: &Done) {
+        let count = done.sent_messages + done.published.len() as u64;
+        if count > 0 {
+            self.hub.count_published(count);
+            self.hub.publish_committed(namespace, &done.published, done.first_message_id);
+            self.hub.wait_for_capacity().await;
+        }
+    }
+
     async fn run_in_shard(self: &Arc<Self>, client: &Client, job: Arc<Job>) -> Result<Done, Error> {
         match self.leader_form(client, &job) {
             Some(form) => Box::pin(self.forward(client, job, form)).await,
@@ -305,7 +208,7 @@ impl Redis {
                 peer_request::Body::SyncWaiters(sync) => {
                     redis.lead_waiters(from, sync).await.map(peer_response::Body::Turns)
                 }
-                _ => Err(unexpected()),
+                _ => Err(errors::unexpected()),
             }
         };
         async move { tasks.enter(answer).await }.boxed()
@@ -343,31 +246,4 @@ impl Redis {
             self.store.check_leader(&shard).map(|()| turns)
         })
     }
-}
-
-impl Job {
-    fn parse(commands: Vec<Vec<Bytes>>) -> Result<Job, Error> {
-        let find = |args: Vec<Bytes>| {
-            if args.is_empty() {
-                return Err(Error::invalid("command", "a command is empty"));
-            }
-            match table::find(&args) {
-                Ok(command) => Ok((command, args)),
-                Err(rdb_redis::reply::Failure::Command(text)) => {
-                    Err(Error::invalid("command", text))
-                }
-                Err(rdb_redis::reply::Failure::Abort(abort)) => Err(from_abort(abort)),
-            }
-        };
-        commands.into_iter().map(find).collect::<Result<_, _>>().map(Job::of)
-    }
-}
-
-fn unexpected() -> Error {
-    Error::new(Reason::OutcomeUnknown, "unexpected message from another store")
-        .outcome(Outcome::Unknown)
-}
-
-fn decode<T: prost::Message + Default>(reply: Bytes) -> Result<T, Error> {
-    T::decode(reply).map_err(|_| unexpected())
 }

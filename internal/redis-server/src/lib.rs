@@ -5,6 +5,7 @@
 //! | `resp` | connections, pipelines and the commands about the server |
 //! | `jobs` | atomic execution of the commands in `rdb-redis`, batches and blocked clients |
 //! | [`pubsub`], `channels` | pub/sub across the stores, and its grants |
+//! | `reservation` | the memory of a running command |
 //! | `feeds` | keyspace notifications, and invalidations for client-side caching |
 //! | [`clients`] | the list of connections |
 //! | [`topology`] | what Sentinel and Cluster clients are told, and when they are disconnected |
@@ -21,13 +22,15 @@ mod feeds;
 mod jobs;
 mod keyspace;
 pub mod pubsub;
+mod reservation;
 mod resp;
 pub mod store;
 #[cfg(test)]
 mod tests;
 pub mod topology;
 
-pub use jobs::{Reservation, from_abort, kind_of, to_abort};
+pub use jobs::{from_abort, kind_of, to_abort};
+pub use reservation::Reservation;
 pub use resp::{Listener, Port, library_of, serve};
 
 use clients::Clients;

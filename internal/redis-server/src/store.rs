@@ -11,7 +11,7 @@ pub use types::{Copies, Download, Namespace, Save, Saves, Settings, UserChange};
 pub use written::WrittenRanges;
 
 use crate::directives::Setting;
-use crate::jobs::Reservation;
+use crate::reservation::Reservation;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;

@@ -14,14 +14,15 @@
 
 mod validation;
 
+use super::client::Host;
+use super::errors::{has_switched, panicked, too_contended, too_late};
 use super::evaluation::{Evaluation, Verdict};
-use super::executor::{Queued, failed, moved};
-use super::job::too_late;
+use super::job::Job;
 use super::layers::{Layer, LayerSlot, Layers};
 use super::limits::JOB_TIME;
-use super::local::{panicked, too_contended};
-use super::{Host, Job, Reservation};
+use super::work::{Queued, failed, moved};
 use crate::Redis;
+use crate::reservation::Reservation;
 use crate::store::Snapshot;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::job::Placement;
@@ -34,7 +35,7 @@ use rdb_request::read_budget::try_within_budget;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks;
-use rdb_types::{Mode, Reason};
+use rdb_types::Mode;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -269,10 +270,4 @@ impl Batch {
         };
         read_snapshot(snapshot, is_short, evaluate).await
     }
-}
-
-/// Makes a job's store send it to the place for the new mode.
-fn has_switched() -> Error {
-    Error::new(Reason::ModeChanged, "the namespace has switched its mode")
-        .outcome(Outcome::NotApplied)
 }

@@ -6,9 +6,9 @@
 //! - Only the client's own future repeats its command, so dropping that future starts no further pop.
 //! - A timeout ends only a wait, never a repetition that may have popped.
 
-use super::job::UNCOMMITTED;
+use super::client::Client;
+use super::job::{Done, Job, UNCOMMITTED};
 use super::turns::POLL_TIME;
-use super::{Client, Done, Job};
 use crate::Redis;
 use parking_lot::Mutex;
 use prost::Message;
@@ -382,7 +382,7 @@ impl Redis {
                 () = changed.notified(), if is_poll => continue,
             };
             let peer_response::Body::Turns(turns) = answer else {
-                return Err(super::unexpected());
+                return Err(super::errors::unexpected());
             };
             sync.received = turns.through;
             let state = &mut *clients.state.lock();

@@ -1,11 +1,13 @@
 //! Evaluates the jobs of a batch in order, each after a savepoint and with its own caller's grants.
 
-use super::executor::{Work, failed, moved, outgrown};
-use super::job::{self, Setting, too_late};
+use super::client::Host;
+use super::errors::too_late;
+use super::job::{self, Done, Setting};
 use super::layers::Layers;
 use super::limits::{JOB_TIME, LINKED_RESULT_BYTES, MAX_JOB_BYTES, is_full, placement_for};
 use super::storage::{JobBudget, to_abort};
-use super::{Done, Host, Reservation};
+use super::work::{Work, failed, moved, outgrown};
+use crate::reservation::Reservation;
 use crate::store::Snapshot;
 use bytes::Bytes;
 use prost::Message;

@@ -6,8 +6,9 @@
 //!
 //! Invariant: every attempt has the same id, and a job is reported as not applied only if no attempt can have been.
 
+use super::client::Client;
+use super::job::{Done, Job};
 use super::limits::{LARGE_JOB_TIMEOUTS, MAX_JOB_BYTES, SHARED_BYTES};
-use super::{Client, Done, Job};
 use crate::Redis;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{self, Phase, Timing};
@@ -286,7 +287,7 @@ impl Redis {
                     }
                     continue;
                 }
-                Ok(Answer::NeedsScripts(_) | Answer::Moved(_)) => super::unexpected(),
+                Ok(Answer::NeedsScripts(_) | Answer::Moved(_)) => super::errors::unexpected(),
                 Ok(Answer::Error(error)) => Error::from_wire(error),
                 Err(error) => error,
             };

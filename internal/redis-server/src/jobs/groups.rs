@@ -1,7 +1,8 @@
 //! Keeps the jobs of a sharded namespace within one key group or slot, and runs the commands that may span several.
 
-use super::local::too_contended;
-use super::{Client, Done, Job};
+use super::client::Client;
+use super::errors::too_contended;
+use super::job::{Done, Job};
 use crate::Redis;
 use bytes::Bytes;
 use futures::{StreamExt, stream};

@@ -1,5 +1,6 @@
 //! A job, its evaluation on a snapshot, and its result.
 
+use super::errors::too_late;
 use super::storage::from_abort;
 use crate::Redis;
 use crate::channels::Channels;
@@ -19,6 +20,7 @@ use rdb_redis::packed;
 use rdb_redis::parse::Args;
 use rdb_redis::reply::Reply;
 use rdb_redis::storage::{Budget, Server};
+use rdb_redis::table;
 use rdb_request::context::RequestContext;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::tasks::in_place;
@@ -102,14 +104,25 @@ pub(crate) fn is_blocking(command: &Command) -> bool {
         || matches!(command.name, "bzpopmin" | "bzpopmax" | "bzmpop" | "xread" | "xreadgroup")
 }
 
-pub(super) fn too_late() -> Error {
-    let text = "the transaction ran past the request timeout; nothing was applied";
-    Error::new(Reason::DeadlineExceeded, text).outcome(Outcome::NotApplied)
-}
-
 impl Job {
     pub(crate) fn of(commands: Vec<(&'static Command, Args)>) -> Job {
         Job { commands, ..Job::default() }
+    }
+
+    pub(super) fn parse(commands: Vec<Vec<Bytes>>) -> Result<Job, Error> {
+        let find = |args: Vec<Bytes>| {
+            if args.is_empty() {
+                return Err(Error::invalid("command", "a command is empty"));
+            }
+            match table::find(&args) {
+                Ok(command) => Ok((command, args)),
+                Err(rdb_redis::reply::Failure::Command(text)) => {
+                    Err(Error::invalid("command", text))
+                }
+                Err(rdb_redis::reply::Failure::Abort(abort)) => Err(from_abort(abort)),
+            }
+        };
+        commands.into_iter().map(find).collect::<Result<_, _>>().map(Job::of)
     }
 
     pub(super) fn may_write(&self) -> bool {
@@ -285,7 +298,7 @@ impl Done {
         let replies = match in_place(is_large, || packed::unpack(result.replies.clone())) {
             Some(Reply::Array(replies)) => Some(replies),
             None if result.replies.is_empty() => None,
-            _ => return Err(super::unexpected()),
+            _ => return Err(super::errors::unexpected()),
         };
 
         Ok(Done {

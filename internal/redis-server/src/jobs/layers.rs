@@ -105,7 +105,7 @@ impl Redis {
     /// A size quota would count their new keys more than once.
     pub(crate) fn has_layers(&self, shard: &ShardRef) -> bool {
         let root = || self.store.namespace(&ShardRef::whole(shard.name()));
-        self.store.commit_round_trip(shard) >= Some(super::spacing())
+        self.store.commit_round_trip(shard) >= Some(super::overlap::spacing())
             && root().is_some_and(|it| it.quota.max_keys == 0 && it.quota.max_bytes == 0)
     }
 }

@@ -3,7 +3,8 @@
 //! Invariant: a load's id is a digest of the whole request, so a retry is applied at most once. In an eventual
 //! namespace, that holds on the stores that have received the first attempt, and through the store that forwarded it.
 
-use super::{Client, Done, Job};
+use super::client::Client;
+use super::job::{Done, Job};
 use crate::Redis;
 use crate::elements::{UNFINISHED_AT_MS, from_message};
 use crate::store::Pending;

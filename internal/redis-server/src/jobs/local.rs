@@ -4,27 +4,26 @@
 //!
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
+use super::client::Client;
+use super::errors::{commit_succeeded, is_outdated, panicked, too_contended};
 use super::holds::Hold;
-use super::job::{self, Setting};
+use super::job::{self, Done, Job, Setting};
 use super::limits::{JOB_TIME, protection};
 use super::storage::{Form, JobBudget, commit_of};
-use super::{Client, Done, Job};
 use crate::Redis;
 use crate::store::Snapshot;
 use bytes::Bytes;
 use rand::RngExt;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::kv::TxnResponse;
 use rdb_proto::raft::JobRecord;
 use rdb_redis::changes::Changes;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_request::admitted::Demand;
-use rdb_request::locate::is_cross_group;
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::{Write, no_op};
-use rdb_runtime::error::{Error, Outcome};
+use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_runtime::tasks::threshold;
 use rdb_types::{Mode, Reason};
@@ -47,9 +46,6 @@ const INLINE_PATTERN_BYTES: usize = 16;
 const INLINE_PAYLOAD_BYTES: usize = 1 << 10;
 /// How long after its deadline a read may still wait for other clients to take their replies.
 const MAX_READ_WAIT: Duration = Duration::from_secs(60);
-
-/// The metadata key that marks [`too_contended`].
-const CONTENDED: &str = "contended";
 
 /// Locks by key hash. They only avoid conflicts; correctness does not depend on them.
 pub(super) struct KeyLocks(Vec<Mutex<()>>);
@@ -97,21 +93,6 @@ impl Job {
         arguments + self.watched.len() > threshold(INLINE_ARGUMENTS).max(8)
             || self.commands.iter().any(computes)
     }
-}
-
-pub(super) fn too_contended() -> Error {
-    let text =
-        "other clients kept changing these keys until the request timed out; nothing was applied";
-    Error::new(Reason::DeadlineExceeded, text).with(CONTENDED, true).outcome(Outcome::NotApplied)
-}
-
-/// Whether a job failed because its keys kept changing.
-pub(crate) fn is_contended(error: &Error) -> bool {
-    error.metadata.contains_key(CONTENDED)
-}
-
-pub(super) fn panicked(error: std::io::Error) -> Error {
-    Error::new(Reason::Refused, format!("the command failed: {error}"))
 }
 
 impl Redis {
@@ -307,19 +288,5 @@ impl Redis {
     pub(super) fn last_start(&self, deadline: Instant) -> Instant {
         let margin = self.store.settings().request_timeout / 10;
         deadline.checked_sub(margin).unwrap_or(deadline)
-    }
-}
-
-/// Whether a commit failed because the mode has changed since its snapshot, or a split has divided its keys.
-pub(super) fn is_outdated(error: &Error) -> bool {
-    error.reason == Reason::ModeChanged || is_cross_group(error)
-}
-
-/// Returns false if the job must run again.
-pub(super) fn commit_succeeded(committed: Result<TxnResponse, Error>) -> Result<bool, Error> {
-    let is_stale = |error: &Error| error.reason == Reason::WrongMode || is_outdated(error);
-    match committed {
-        Err(error) if !error.is_unknown() && is_stale(&error) => Ok(false),
-        committed => committed.map(|response| response.succeeded),
     }
 }

@@ -116,7 +116,7 @@ impl Redis {
                 .forward(shard, Request::EventualJobs(jobs), Instant::now() + timeout)
                 .await?;
             return answer_of(
-                super::decode::<raft::RunJobsReply>(reply.await?)?.outcomes.pop(),
+                super::errors::decode::<raft::RunJobsReply>(reply.await?)?.outcomes.pop(),
                 Phase::Disk,
             );
         }
@@ -160,7 +160,7 @@ impl Redis {
         let request = peer_request::Body::RunJobs(RunJobs { namespace: shard.to_wire(), jobs });
         let peer_response::Body::RunJobs(reply) = self.ask_leader(shard, request, timeout).await?
         else {
-            return Err(super::unexpected());
+            return Err(super::errors::unexpected());
         };
         Ok(reply.outcomes)
     }
@@ -171,5 +171,5 @@ fn answer_of(outcome: Option<JobOutcome>, commit: Phase) -> Result<Answer, Error
     let JobOutcome { outcome, queue_us, execution_us } = outcome.unwrap_or_default();
     let parts = Phases::default().with(Phase::Queue, queue_us).with(Phase::Execution, execution_us);
     timeline::divide(Phase::Unanswered, parts, commit);
-    outcome.ok_or_else(super::unexpected)
+    outcome.ok_or_else(super::errors::unexpected)
 }

@@ -5,8 +5,10 @@
 //!
 //! Invariant: a job that may write is sent again only if it was certainly not applied.
 
+use super::client::Client;
 use super::forward::ANSWER_GRACE;
-use super::{Client, Done, Job, load};
+use super::job::{Done, Job};
+use super::load;
 use crate::Redis;
 use crate::store::Pending;
 use bytes::Bytes;
@@ -150,7 +152,7 @@ impl Redis {
                 self.access.deny(context, caller.token(), &Operation::Txn.on(shard.name()), error)
             },
         )?;
-        let result = answer.during(Phase::Forward).await.and_then(super::decode);
+        let result = answer.during(Phase::Forward).await.and_then(super::errors::decode);
         let done = Done::from_wire(
             context,
             result.map_err(|it| if may_write { it } else { it.without_outcome() })?,

@@ -1,7 +1,7 @@
 //! Gives the commands their budget and channels, and turns their changes into writes.
 
-use super::reservation::Reservation;
 use crate::channels::Channels;
+use crate::reservation::Reservation;
 use crate::store::Snapshot;
 use bytes::Bytes;
 use rdb_proto::kv::txn_op::{Op, Put, SetExpiry};

@@ -3,9 +3,9 @@
 //!
 //! Invariant: a namespace's changes are followed from before its keys are read, so no write falls between the two.
 
-use super::Done;
-use super::executor::Queued;
+use super::job::Done;
 use super::queues::{Found, Queues, WaiterId};
+use super::work::Queued;
 use crate::Redis;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -197,7 +197,7 @@ impl Redis {
         let snapshot = self.store.leader_snapshot(shard, false, Instant::now() + POLL_TIME).await?;
         let read = move || {
             let state_of = |key: Bytes| {
-                let found = match snapshot.get(&key).map_err(super::from_abort) {
+                let found = match snapshot.get(&key).map_err(super::storage::from_abort) {
                     Err(error) if !is_out_of_range(&error) && !is_cross_group(&error) => {
                         return Err(error);
                     }
@@ -214,7 +214,7 @@ impl Redis {
             };
             keys.into_iter().map(state_of).collect::<Result<Vec<_>, Error>>()
         };
-        for (key, found) in tasks::blocking(read).await.map_err(super::local::panicked)?? {
+        for (key, found) in tasks::blocking(read).await.map_err(super::errors::panicked)?? {
             self.with_queues(shard, |it| it.offer(&key, found));
         }
         Ok(())

@@ -3,7 +3,7 @@
 //! A job reports only the highest of its commands' needs. That is exact for a command, a script or a transaction. The
 //! commands of a merged pipeline are told apart by name, and a script among them is taken to need what the pipeline does.
 
-use super::{Done, Job, is_blocking};
+use super::job::{Done, Job, is_blocking};
 use rdb_diagnostics::usage::Kind;
 use rdb_redis::changes::Needs;
 use rdb_redis::command::{Command, Handler};

@@ -1,13 +1,11 @@
 //! Ends a batch's attempt: commits its changes or confirms its reads, and prepares the next attempt after a conflict.
 
 use super::{Batch, Overlap, SHORT_ARGUMENTS, read_snapshot};
-use crate::jobs::executor::Queued;
-use crate::jobs::from_abort;
-use crate::jobs::job::too_late;
+use crate::jobs::errors::{commit_succeeded, is_outdated, too_contended, too_late};
 use crate::jobs::layers::{Layer, LayerSlot};
 use crate::jobs::limits::{BATCH_CONFLICTS, is_starving, protection};
-use crate::jobs::local::{commit_succeeded, is_outdated, too_contended};
-use crate::jobs::storage::{Form, commit_of};
+use crate::jobs::storage::{Form, commit_of, from_abort};
+use crate::jobs::work::Queued;
 use crate::store::Snapshot;
 use bytes::Bytes;
 use prost::Message;

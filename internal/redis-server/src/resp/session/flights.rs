@@ -11,7 +11,8 @@
 use super::super::atomic::{self, Writes};
 use super::pipeline::{MAX_COMMANDS, mergeable};
 use super::{Failure, Job, Reply, Session};
-use crate::jobs::{Client, Done, Link, MAX_BATCHES, PAUSE, Reservation, spacing};
+use crate::jobs::{Client, Done, Link, MAX_BATCHES, PAUSE, spacing};
+use crate::reservation::Reservation;
 use futures::future::{MaybeDone, maybe_done};
 use rdb_diagnostics::timeline::{Timeline, Timing};
 use rdb_redis::parse::{self, Args};
