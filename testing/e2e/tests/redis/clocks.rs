@@ -27,10 +27,14 @@ async fn await_right_time(connection: &mut Resp) {
 
 /// Starts stores whose clocks are two hours ahead.
 async fn start_ahead(count: usize) -> Option<Redis> {
+    start_at(count, "+2h").await
+}
+
+async fn start_at(count: usize, offset: &str) -> Option<Redis> {
     let mut cluster =
         Cluster::prepare(count, &["--namespace-mode", "cart=eventual", "--resp-db", "1=cart"]);
     let (ports, file) = (resp::add_ports(&mut cluster), cluster.dir().join("faketime"));
-    std::fs::write(&file, "+2h").unwrap();
+    std::fs::write(&file, offset).unwrap();
     let settings =
         [("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap()), ("FAKETIME_CACHE_DURATION", "1")];
     let Some(env) = faketime_env(&settings) else {
@@ -268,6 +272,10 @@ async fn a_date_survives_if_its_old_deadline_passes_while_the_stores_are_stopped
         let steps = [("EXISTS k h s lock", ":3"), ("SADD s new", ":1"), ("SCARD s", ":2")];
         redis.select(last, "1").await.expect(&steps).await;
         redis.cluster.restart_all(&all[..last]).await;
+        // A seal advances the time of every strong namespace in its region.
+        flaredb(&redis.cluster, &["ns", "set-mode", "cart", "strong", "--timeout", "30s"])
+            .await
+            .unwrap();
         redis.select(0, "0").await.expect(&[("SADD s new", ":1")]).await;
         for (store, database) in all.iter().flat_map(|it| [(*it, "0"), (*it, "1")]) {
             let mut client = redis.select(store, database).await;
@@ -276,5 +284,23 @@ async fn a_date_survives_if_its_old_deadline_passes_while_the_stores_are_stopped
             client.until_within("HLEN h", 1..=1).await;
             client.expect(&[("EXISTS lock", ":0")]).await;
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_has_missed_advance_clock_brings_no_date_back() {
+    let Some(mut redis) = start_at(3, "-2h").await else { return };
+    let write = format!("SET k v EXAT {}", now() - 3600);
+    redis.select(2, "1").await.expect(&[(&*write, "+OK")]).await;
+    redis.select(0, "1").await.until_within("EXISTS k", 1..=1).await;
+    redis.cluster.kill_all(&[2]);
+    flaredb(&redis.cluster, &["advance-clock", "--yes"]).await.unwrap();
+    redis.cluster.cli_says(0, &["status"], "which have been set back").await;
+    redis.cluster.restart_all(&[2]).await;
+    redis.select(2, "1").await.expect(&[("SET later v", "+OK")]).await;
+    for store in 0..3 {
+        let mut client = redis.select(store, "1").await;
+        client.until_within("EXISTS later", 1..=1).await;
+        client.until_within("EXISTS k", 0..=0).await;
     }
 }

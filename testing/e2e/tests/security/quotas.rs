@@ -202,6 +202,53 @@ async fn a_monitor_sees_reached_quotas_and_expiring_tokens_in_the_status_and_the
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_request_counts_against_the_rate() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    let port = rdb_e2e::resp::add_ports(&mut cluster).remove(0);
+    cluster.start_all().await.unwrap();
+    let mut redis = rdb_e2e::resp::Resp::connect(port.addr()).await;
+    redis.expect(&[("HSET h f v", ":1")]).await;
+    cluster.client().set_quota(SetQuota { max_rate: Some(1), ..quota("default") }).await.unwrap();
+    let commands = [
+        "GET k",
+        "SET k v",
+        "INCR n",
+        "HGET h f",
+        "HSET h f w",
+        "EVAL return(redis.call('SET',KEYS[1],1)) 1 k",
+        "SCAN 0",
+        "DBSIZE",
+        "PUBLISH channel message",
+        "WATCH k",
+    ];
+    for command in commands {
+        eventually(START, command, async || {
+            let reply = redis.run(command).await;
+            ensure(reply.contains("(max_rate)"), reply)
+        })
+        .await;
+    }
+    let json = [("content-type".to_owned(), "application/json".to_owned())];
+    for (method, path, body) in [
+        ("GET", "/v1/kv/default/k", ""),
+        ("PUT", "/v1/kv/default/k", "1"),
+        ("DELETE", "/v1/kv/default/k", ""),
+        ("GET", "/v1/kv/default?prefix=k", ""),
+        ("GET", "/v1/collections/default/h", ""),
+        ("GET", "/v1/folders/default", ""),
+        ("POST", "/v1/txn/default", r#"{"success":[{"get":{"key":"k"}}]}"#),
+        ("POST", "/v1/txn/default", r#"{"success":[{"delete":{"key":"k"}}]}"#),
+    ] {
+        eventually(START, &format!("{method} {path} {body}"), async || {
+            let sent = http::send(cluster.http_addr(0), method, path, &json, body.as_bytes());
+            let response = sent.await?;
+            ensure(response.status == 429, response.body)
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipeline_reads_large_values_one_by_one_and_counts_each_once() {
     let mut cluster = Cluster::prepare(1, &[]);
     let port = rdb_e2e::resp::add_ports(&mut cluster).remove(0);
