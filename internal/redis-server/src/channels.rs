@@ -123,7 +123,7 @@ impl Channels<'_> {
     /// Sends a message and returns the number of its receivers.
     pub(crate) fn publish(&self, mut message: Message) -> Result<u64, Error> {
         self.address(&mut message)?;
-        let demand = Demand::command(self.namespace).counting(1);
+        let demand = Demand::command(self.namespace).counted();
         self.redis
             .store
             .admit_now(self.context, &Demand { caller: Some(&self.caller), ..demand })?;

@@ -6,8 +6,6 @@
 use crate::access::Principal;
 use crate::operation::{Call, Operation};
 use crate::retry::Policy;
-use rdb_runtime::error::Error;
-use std::sync::Arc;
 
 /// A request, as far as its admission depends on it.
 pub struct Demand<'a> {
@@ -15,8 +13,8 @@ pub struct Demand<'a> {
     pub call: Call<'a>,
     /// Further calls that need a grant. One denial rejects the whole request.
     pub also: &'a [Call<'a>],
-    /// The operations that count against the namespace's `max_rate`.
-    pub operations: usize,
+    /// Whether it counts once against the namespace's `max_rate`. A batch instead counts those of its operations that are allowed.
+    pub is_counted: bool,
     /// Whether it deletes every key, which a protected namespace rejects.
     pub deletes_all: bool,
     /// Whether the store waits out transient errors, because the protocol cannot retry safely.
@@ -32,7 +30,7 @@ impl<'a> Demand<'a> {
         Demand {
             call,
             also: &[],
-            operations: 0,
+            is_counted: false,
             deletes_all: false,
             is_persistent: false,
             caller: None,
@@ -53,10 +51,10 @@ impl<'a> Demand<'a> {
         }
     }
 
-    /// Counts it as this many operations.
+    /// Counts it against the rate.
     #[must_use]
-    pub fn counting(self, operations: usize) -> Demand<'a> {
-        Demand { operations, ..self }
+    pub fn counted(self) -> Demand<'a> {
+        Demand { is_counted: true, ..self }
     }
 }
 
@@ -68,27 +66,12 @@ pub struct Admitted {
     pub caller: Principal,
     /// Its deadline, and how far the store goes to serve it.
     pub policy: Policy,
-    /// If the rate admits only the first operations: their number, and the error for the others.
-    pub excess: Option<Arc<(usize, Error)>>,
 }
 
 impl Admitted {
     /// Checks nothing. Clippy therefore requires each caller to state who has admitted the work.
     pub fn unchecked(caller: Principal, policy: Policy) -> Admitted {
-        Admitted { caller, policy, excess: None }
-    }
-
-    /// Fails if the operation at this position exceeds the rate.
-    pub fn check_rate(&self, at: usize) -> Result<(), Error> {
-        match self.excess.as_deref() {
-            Some((admitted, error)) if at >= *admitted => Err(error.clone()),
-            _ => Ok(()),
-        }
-    }
-
-    /// How many of this many operations the rate admits.
-    pub fn within_rate(&self, operations: usize) -> usize {
-        self.excess.as_deref().map_or(operations, |(admitted, _)| operations.min(*admitted))
+        Admitted { caller, policy }
     }
 
     /// The same request with another policy.

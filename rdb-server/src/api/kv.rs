@@ -373,7 +373,7 @@ impl KeyService {
         let started = Instant::now();
         let timed = Timed::since(&self.metrics, call.operation.name(), call.name(), started);
         let (namespace, kind) = (call.name().to_owned(), usage_of(&op));
-        let admitted = self.gate.admit_keys_now(context, &Demand::of(call).counting(1));
+        let admitted = self.gate.admit_keys_now(context, &Demand::of(call).counted());
         let prepared = async {
             let admitted = admitted?;
             self.wait_for_session(context, &op, admitted.policy.deadline).await?;

@@ -164,7 +164,8 @@ impl Settings {
         let buffers =
             WriteBufferManager::new_write_buffer_manager(options.write_buffer_bytes, false);
         db.set_write_buffer_manager(&buffers);
-        db.set_log_level(LogLevel::Warn);
+        // RocksDB warns whenever a read without waiting meets a closed blob file, and writing that line could block a worker.
+        db.set_log_level(LogLevel::Error);
         db.set_keep_log_file_num(INFO_LOGS);
         db.set_max_log_file_size(INFO_LOG_BYTES);
         db.set_max_manifest_file_size(4 << 20);

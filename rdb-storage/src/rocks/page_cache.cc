@@ -31,6 +31,7 @@ using rocksdb::IOStatus;
 constexpr size_t kMaxBytesWithoutWaiting = size_t{64} << 10;
 
 thread_local bool may_wait = true;
+thread_local bool has_refused = false;
 thread_local uint64_t waits = 0;
 std::atomic<int> waiting_threads{0};
 
@@ -43,7 +44,10 @@ struct Wait {
   ~Wait() { --waiting_threads; }
 };
 
-IOStatus WouldWait() { return IOStatus::IOError("the page cache cannot serve this read"); }
+IOStatus WouldWait() {
+  has_refused = true;
+  return IOStatus::IOError("the page cache cannot serve this read");
+}
 
 IOStatus Failed(const std::string& doing, const std::string& path) {
   const std::string why = std::generic_category().message(errno);
@@ -130,6 +134,8 @@ rocksdb_env_t* flaredb_page_cache_env() {
 }
 
 void flaredb_page_cache_allow_waits(bool is_allowed) { may_wait = is_allowed; }
+
+bool flaredb_page_cache_take_refusal() { return std::exchange(has_refused, false); }
 
 bool flaredb_page_cache_has_waiters() { return waiting_threads > 0; }
 

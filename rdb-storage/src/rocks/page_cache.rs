@@ -11,6 +11,7 @@ pub(super) use system::{install, waits_on_thread, without_waiting};
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "RocksDB's file system can be replaced only in C++")]
 mod system {
+    use crate::StorageError;
     use librocksdb_sys::rocksdb_env_t;
     use rocksdb::{Env, Options};
 
@@ -18,6 +19,7 @@ mod system {
     unsafe extern "C" {
         safe fn flaredb_page_cache_env() -> *mut rocksdb_env_t;
         safe fn flaredb_page_cache_allow_waits(is_allowed: bool);
+        safe fn flaredb_page_cache_take_refusal() -> bool;
         safe fn flaredb_page_cache_has_waiters() -> bool;
         safe fn flaredb_page_cache_waits() -> u64;
     }
@@ -29,7 +31,9 @@ mod system {
     }
 
     /// Runs a read that fails if it would wait for the disk. `None` if that cannot be promised now.
-    pub(in crate::rocks) fn without_waiting<T>(read: impl FnOnce() -> T) -> Option<T> {
+    pub(in crate::rocks) fn without_waiting<T>(
+        read: impl FnOnce() -> Result<T, StorageError>,
+    ) -> Option<Result<T, StorageError>> {
         struct Limit;
         impl Drop for Limit {
             fn drop(&mut self) {
@@ -39,7 +43,12 @@ mod system {
         (!flaredb_page_cache_has_waiters()).then(|| {
             flaredb_page_cache_allow_waits(false);
             let _limit = Limit;
-            read()
+            let found = read();
+            // RocksDB goes on without a filter that it cannot read, and would then never load it.
+            match flaredb_page_cache_take_refusal() {
+                true => Err(StorageError::Io { doing: "reading", detail: "it must wait".into() }),
+                false => found,
+            }
         })
     }
 

@@ -234,7 +234,7 @@ impl Redis {
         form: &mut LeaderForm,
     ) -> Result<Option<Done>, Error> {
         let Client { context, shard, reservation, .. } = client;
-        let demand = Demand::command(shard.name()).counting(1);
+        let demand = Demand::command(shard.name()).counted();
         let Admitted { caller, policy, .. } = self.store.admit(context, demand).await?;
         let mut deadline = policy.deadline;
         form.caller = caller.clone();

@@ -120,7 +120,7 @@ impl Redis {
         sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
         let Client { context, shard, reservation, .. } = client;
-        let demand = Demand::command(shard.name()).counting(1);
+        let demand = Demand::command(shard.name()).counted();
         let Admitted { caller, policy, .. } = self.store.admit(context, demand).await?;
         let deadline = policy.deadline;
         let (commands, watched) = (job.commands.iter(), job.watched.iter());

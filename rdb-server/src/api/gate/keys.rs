@@ -17,14 +17,13 @@ use rdb_request::operation::name_of;
 use rdb_request::retry::{Backoff, Policy};
 use rdb_runtime::error::Error;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The use of `max_rate`, by namespace id.
 pub(super) type Rates = Mutex<BTreeMap<u32, Bucket>>;
 
 impl Gate {
-    /// Admits a request. If the rate allows only some of its operations, the result says so.
+    /// Admits a request. One with several operations then checks each, and passes them to [`Gate::limit_rate`].
     pub(in crate::api) async fn admit_keys(
         &self,
         context: &RequestContext,
@@ -96,18 +95,25 @@ impl Gate {
     ) -> Result<Admitted, Error> {
         let (is_persistent, recency) = (demand.is_persistent, context.recency);
         let policy = Policy { is_persistent, recency, ..Policy::until(deadline) };
-        #[expect(clippy::disallowed_methods, reason = "this is the admission")]
-        let mut admitted = Admitted::unchecked(caller, policy);
-        if demand.operations > 0 && !context.is_forwarded {
-            admitted.excess = match self.charge(demand.call.name(), demand.operations) {
-                Some((0, error)) => return Err(error),
-                excess => excess.map(Arc::new),
-            };
+        if demand.is_counted {
+            self.limit_rate(context, demand.call.name(), 1)
+                .map_or(Ok(()), |(_, error)| Err(error))?;
         }
-        Ok(admitted)
+        #[expect(clippy::disallowed_methods, reason = "this is the admission")]
+        Ok(Admitted::unchecked(caller, policy))
     }
 
-    /// Counts operations against a namespace's rate. Unless it admits all, returns how many it does, and the error for the rest.
+    /// Counts a request's operations against the rate. Unless it admits all, returns how many it does, and the error for the rest.
+    pub(in crate::api) fn limit_rate(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        operations: usize,
+    ) -> Option<(usize, Error)> {
+        (!context.is_forwarded).then(|| self.charge(namespace, operations))?
+    }
+
+    /// Like [`Gate::limit_rate`], for operations that this store has received.
     pub(in crate::api) fn charge(&self, namespace: &str, wanted: usize) -> Option<(usize, Error)> {
         let tables = self.namespaces.tables();
         let row = tables.namespace(name_of(namespace))?;
@@ -124,8 +130,14 @@ impl Gate {
     }
 
     /// Returns admitted operations that the client will ask for again.
-    pub(in crate::api) fn refund(&self, namespace: &str, operations: usize) {
-        if let Some(row) = self.namespaces.tables().namespace(name_of(namespace))
+    pub(in crate::api) fn refund(
+        &self,
+        context: &RequestContext,
+        namespace: &str,
+        operations: usize,
+    ) {
+        if !context.is_forwarded
+            && let Some(row) = self.namespaces.tables().namespace(name_of(namespace))
             && let Some(bucket) = self.rates.lock().get_mut(&row.id)
         {
             bucket.refund(operations);

@@ -91,7 +91,7 @@ impl Gate {
         work: impl FnOnce(Admitted) -> F,
     ) -> ApiResult<(Principal, T)> {
         let mut timer = self.timer(context, &call);
-        let demand = Demand::of(call).counting(1);
+        let demand = Demand::of(call).counted();
         let result = self.run_admitted(context, &demand, work).recorded(&mut timer.timeline).await;
         timer.finish(result.as_ref().err().map(|failed| &failed.error));
         result

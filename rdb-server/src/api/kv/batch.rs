@@ -202,7 +202,7 @@ impl KeyService {
         let (operations, usage) = (group.operations(), group.usage());
         let kinds: BTreeSet<Operation> = operations.iter().copied().collect();
         let demand = Demand::of(Operation::UseNamespace.on(&key.namespace));
-        let demand = Demand { caller: Some(&caller), ..demand.counting(operations.len()) };
+        let demand = Demand { caller: Some(&caller), ..demand };
         let reject = |ids: Vec<u64>, error: &Error| {
             Vec::from_iter(ids.into_iter().map(|id| (id, Err(ApiError::new(error.clone(), false)))))
         };
@@ -211,8 +211,8 @@ impl KeyService {
                 let first = operations.first().unwrap_or(&Operation::Batch).on(&key.namespace);
                 let mut timer = self.gate.timer(&context, &first.prefix(group.first_key()));
                 timer.subject.operations = operations.len();
-                let excess = admitted.excess.as_deref();
-                let rejected = excess.map(|(count, error)| reject(group.split_off(*count), error));
+                let excess = self.gate.limit_rate(&context, &key.namespace, operations.len());
+                let rejected = excess.map(|(count, error)| reject(group.split_off(count), &error));
                 let mut results =
                     catch_panic(group.pending(), self.execute(&context, &admitted, group))
                         .recorded(&mut timer.timeline)

@@ -169,7 +169,7 @@ impl KeyService {
     ) -> Vec<Result<TxnResult, Error>> {
         let (started, count) = (Instant::now(), writes.len());
         let labels: Vec<Labels> = writes.iter().map(|it| (it.operation(), it.usage())).collect();
-        let writes = writes.into_iter().zip(std::iter::repeat_n(0, count));
+        let writes = writes.into_iter().zip(std::iter::repeat(0));
         let (admitted, writes) = match self.admit_writes(context, namespace, writes).await {
             Ok(admitted) => admitted,
             Err(error) => {

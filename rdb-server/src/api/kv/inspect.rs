@@ -171,7 +171,7 @@ impl KeyService {
             return Ok(Vec::from_iter(row().map(|row| (replica, row))));
         };
         let scan = (subject == Subject::Count).then(|| Operation::Scan.on(namespace));
-        let demand = Demand { also: scan.as_slice(), ..Demand::command(namespace).counting(1) };
+        let demand = Demand { also: scan.as_slice(), ..Demand::command(namespace).counted() };
         let deadline = self.gate.admit_keys(context, demand).await?.policy.deadline;
         let inspect = |shard| async move {
             if !is_wanted(&shard) {
@@ -235,7 +235,7 @@ impl KeyService {
     ) -> Result<T, Error> {
         let timed = Timed::start(&self.metrics, Operation::Get.name(), shard.name());
         let asked = async {
-            let demand = Demand { also, ..Demand::command(shard.name()).counting(1) };
+            let demand = Demand { also, ..Demand::command(shard.name()).counted() };
             let admitted = self.gate.admit_keys(context, demand).await?;
             let (caller, deadline) = (admitted.caller, admitted.policy.deadline);
             let reply = match self.router.find_and_forward(shard, request, deadline).await {

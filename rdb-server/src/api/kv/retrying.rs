@@ -61,29 +61,32 @@ impl KeyService {
         keys: &[Bytes],
     ) -> Vec<Result<Option<Record>, Error>> {
         let started = Instant::now();
-        let demand = Demand::command(namespace).counting(keys.len());
-        let results = match self.gate.admit_keys(context, demand).await {
+        let results = match self.gate.admit_keys(context, Demand::command(namespace)).await {
             Ok(admitted) => {
                 let (mut reads, mut rejected) = (Vec::with_capacity(keys.len()), Vec::new());
                 for (at, key) in keys.iter().enumerate() {
                     let call = Operation::Get.on(namespace).prefix(key);
-                    let allowed = (self.access.check(context, &admitted.caller, &call))
-                        .and_then(|()| check_key(key, LARGEST_KEY.as_bytes()));
-                    match allowed.and_then(|()| admitted.check_rate(at)) {
+                    let allowed = self.access.check(context, &admitted.caller, &call);
+                    match allowed.and_then(|()| check_key(key, LARGEST_KEY.as_bytes())) {
                         Ok(()) => {
                             reads.push(Read { key: key.clone(), options: Default::default() })
                         }
                         Err(error) => rejected.push((at, error)),
                     }
                 }
+                let excess = self.gate.limit_rate(context, namespace, reads.len());
+                let count = excess.as_ref().map_or(reads.len(), |(count, _)| *count);
                 let shard = ShardRef::whole(namespace);
-                let mut results = self.read_keys(context, &admitted, &shard, &reads).await;
-                rejected.into_iter().for_each(|(at, error)| results.insert(at, Err(error)));
+                let mut results = self.read_keys(context, &admitted, &shard, &reads[..count]).await;
                 // The caller asks again for everything from the first unread key.
                 if let Some(read) = results.iter().position(|it| it.as_ref().is_err_and(is_unread))
                 {
-                    self.gate.refund(namespace, admitted.within_rate(keys.len()) - read);
+                    self.gate.refund(context, namespace, count - read);
                 }
+                if let Some((_, error)) = excess {
+                    results.resize(reads.len(), Err(error));
+                }
+                rejected.into_iter().for_each(|(at, error)| results.insert(at, Err(error)));
                 let kinds = results.iter().flatten().map(|_| UsageKind::Read);
                 self.gate.count_usage_at(&admitted.caller, namespace, kinds, started);
                 results
@@ -139,17 +142,20 @@ impl KeyService {
         &self,
         context: &RequestContext,
         namespace: &str,
-        writes: impl ExactSizeIterator<Item = (Write, u64)>,
+        writes: impl Iterator<Item = (Write, u64)>,
     ) -> Result<(Admitted, Vec<Slot<WriteOp>>), Error> {
-        let demand = Demand::command(namespace).counting(writes.len());
-        let admitted = self.gate.admit_keys(context, demand).await?;
-        let check = |(at, (write, epoch)): (usize, (Write, u64))| {
+        let admitted = self.gate.admit_keys(context, Demand::command(namespace)).await?;
+        let check = |(write, epoch): (Write, u64)| {
             let skips_id_row = write.operation() != Operation::Txn;
             let op = self.checked_write(context, &admitted.caller, namespace, write)?;
-            admitted.check_rate(at)?;
             Ok(WriteOp { epoch, request_id: self.new_request_id(), skips_id_row, ..op })
         };
-        let checked = writes.enumerate().map(check).collect();
+        let mut checked: Vec<Slot<WriteOp>> = writes.map(check).collect();
+        let allowed = checked.iter().flatten().count();
+        if let Some((count, error)) = self.gate.limit_rate(context, namespace, allowed) {
+            let excess = checked.iter_mut().filter(|it| it.is_ok()).skip(count);
+            excess.for_each(|it| *it = Err(error.clone()));
+        }
         Ok((admitted, checked))
     }
 

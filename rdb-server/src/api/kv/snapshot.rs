@@ -71,7 +71,7 @@ impl KeyService {
     ) -> Result<Snapshot, Error> {
         let timed = Timed::start(&self.metrics, Operation::Get.name(), shard.name());
         let taken = async {
-            let demand = Demand::command(shard.name()).counting(1);
+            let demand = Demand::command(shard.name()).counted();
             let admitted = self.gate.admit_keys(context, demand).await?;
             let consistency =
                 if needs_strong { Consistency::Linearizable } else { Consistency::default() };

@@ -47,9 +47,17 @@ impl KeyService {
             let timed = Timed::start(&self.metrics, call.operation.name(), call.name());
             let is_idempotent = !request.request_id.is_empty() || !request.ops().any(Op::writes);
             let also = Vec::from_iter(calls_of(&request.namespace, &request));
-            let deletes_all = request.deletes_all_keys();
-            let demand = Demand { also: &also, deletes_all, ..Demand::of(call).counting(1) };
-            let result = match self.gate.admit_keys(context, demand).await {
+            let validated = check_lengths(&request).and_then(|()| self.validate_txn(&request));
+            let demand = match validated {
+                Ok(()) => {
+                    let deletes_all = request.deletes_all_keys();
+                    Demand { also: &also, deletes_all, ..Demand::of(call).counted() }
+                }
+                Err(_) => Demand::of(call),
+            };
+            let validated = validated.map_err(|error| error.outcome(Outcome::NotApplied));
+            let admitted = self.gate.admit_keys(context, demand).await;
+            let result = match admitted.and_then(|admitted| validated.map(|()| admitted)) {
                 Ok(admitted) => {
                     let (namespace, kind) = (request.namespace.clone(), usage::of_txn(&request));
                     let sharded = self.catalog.sharding(&namespace);
@@ -82,8 +90,6 @@ impl KeyService {
         crossing: Option<Crossing>,
     ) -> Result<TxnResponse, Error> {
         let (caller, deadline) = (&admitted.caller, admitted.policy.deadline);
-        check_lengths(&request)?;
-        self.validate_txn(&request).map_err(|error| error.outcome(Outcome::NotApplied))?;
         if let Some((sharded, (one, other))) = crossing {
             return Err(sharding::cross_group(sharded, "a transaction", &one, &other));
         }

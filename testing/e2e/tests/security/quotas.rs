@@ -298,3 +298,19 @@ async fn a_pipeline_is_admitted_like_its_commands_one_by_one() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denied_commands_take_none_of_the_rate() {
+    let mut secure = Secure::prepare(1, &[]);
+    secure.ca.require_token(&mut secure.cluster.nodes[0]);
+    let port = rdb_e2e::resp::add_ports(&mut secure.cluster).remove(0);
+    secure.start(0..1).await;
+    secure.root().set_quota(SetQuota { max_rate: Some(10), ..quota("default") }).await.unwrap();
+    let mut redis = super::redis::connect_with(&secure.ca.files(), port.addr());
+    let auth = format!("AUTH {}", secure.token("app", "write:default/a").await);
+    redis.expect(&[(&auth, "+OK")]).await;
+    for denied in ["GET z", "SET z v"] {
+        redis.pipeline(&[(denied, "-NOPERM"); 30]).await;
+        redis.expect(&[("SET a v", "+OK")]).await;
+    }
+}
