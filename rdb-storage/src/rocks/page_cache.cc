@@ -31,7 +31,7 @@ using rocksdb::IOStatus;
 constexpr size_t kMaxBytesWithoutWaiting = size_t{64} << 10;
 
 thread_local bool may_wait = true;
-thread_local bool has_refused = false;
+thread_local bool has_rejected = false;
 thread_local uint64_t waits = 0;
 std::atomic<int> waiting_threads{0};
 
@@ -45,7 +45,7 @@ struct Wait {
 };
 
 IOStatus WouldWait() {
-  has_refused = true;
+  has_rejected = true;
   return IOStatus::IOError("the page cache cannot serve this read");
 }
 
@@ -83,8 +83,8 @@ class File final : public rocksdb::FSRandomAccessFile {
   IOStatus Prefetch(uint64_t offset, size_t bytes, const IOOptions&, IODebugContext*) override {
     if (!may_wait) return WouldWait();
     const Wait wait;
-    const bool has_failed = readahead(fd_, static_cast<off_t>(offset), bytes) != 0;
-    return has_failed ? Failed("prefetching", path_) : IOStatus::OK();
+    if (readahead(fd_, static_cast<off_t>(offset), bytes) != 0) return Failed("prefetching", path_);
+    return IOStatus::OK();
   }
 
   // RocksDB announces random access when it opens a table, so that the kernel does not read ahead.
@@ -135,7 +135,7 @@ rocksdb_env_t* flaredb_page_cache_env() {
 
 void flaredb_page_cache_allow_waits(bool is_allowed) { may_wait = is_allowed; }
 
-bool flaredb_page_cache_take_refusal() { return std::exchange(has_refused, false); }
+bool flaredb_page_cache_take_rejection() { return std::exchange(has_rejected, false); }
 
 bool flaredb_page_cache_has_waiters() { return waiting_threads > 0; }
 

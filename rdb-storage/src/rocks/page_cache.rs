@@ -19,7 +19,7 @@ mod system {
     unsafe extern "C" {
         safe fn flaredb_page_cache_env() -> *mut rocksdb_env_t;
         safe fn flaredb_page_cache_allow_waits(is_allowed: bool);
-        safe fn flaredb_page_cache_take_refusal() -> bool;
+        safe fn flaredb_page_cache_take_rejection() -> bool;
         safe fn flaredb_page_cache_has_waiters() -> bool;
         safe fn flaredb_page_cache_waits() -> u64;
     }
@@ -45,7 +45,7 @@ mod system {
             let _limit = Limit;
             let found = read();
             // RocksDB goes on without a filter that it cannot read, and would then never load it.
-            match flaredb_page_cache_take_refusal() {
+            match flaredb_page_cache_take_rejection() {
                 true => Err(StorageError::Io { doing: "reading", detail: "it must wait".into() }),
                 false => found,
             }
