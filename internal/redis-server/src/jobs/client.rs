@@ -28,7 +28,7 @@ pub(crate) struct Client {
     pub(crate) id: i64,
     pub(crate) server: Arc<dyn Server + Send + Sync>,
     pub(crate) reservation: Arc<Reservation>,
-    /// Set for a job that [is linked](Job::is_linked).
+    /// Set for a job that [is linked](super::job::Job::is_linked).
     pub(crate) link: Option<Link>,
 }
 
