@@ -294,7 +294,8 @@ async fn a_store_that_has_missed_advance_clock_brings_no_date_back() {
     redis.select(2, "1").await.expect(&[(&*write, "+OK")]).await;
     redis.select(0, "1").await.until_within("EXISTS k", 1..=1).await;
     redis.cluster.kill_all(&[2]);
-    flaredb(&redis.cluster, &["advance-clock", "--yes"]).await.unwrap();
+    // It also reports the store that is down.
+    redis.cluster.cli_says(0, &["advance-clock", "--yes"], "hybrid_unix_ms").await;
     redis.cluster.cli_says(0, &["status"], "which have been set back").await;
     redis.cluster.restart_all(&[2]).await;
     redis.select(2, "1").await.expect(&[("SET later v", "+OK")]).await;
