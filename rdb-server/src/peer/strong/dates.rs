@@ -34,23 +34,34 @@ impl StrongCore {
             *last = Postponed { due: Due::default(), term };
         }
         while let Some(due) = last.due.next(self.clock.lead(), self.clock.next_timestamp_ms()) {
+            // A large write from before the correction may hold dates that the index does not list yet.
+            if due.lead != last.due.lead {
+                Box::pin(self.place_large_writes()).await?;
+            }
             Box::pin(self.postpone(due)).await?;
             last.due = due;
         }
         Some(())
     }
 
-    async fn postpone(&self, due: Due) -> Option<()> {
-        let has_space = || self.disk_levels.local() != Level::Full;
-        // The dates of a large write can move only when its rows are in place.
+    fn has_space(&self) -> bool {
+        self.disk_levels.local() != Level::Full
+    }
+
+    /// A key's dates can move only when the rows of its large write are in place. All writes of the region wait for this.
+    async fn place_large_writes(&self) -> Option<()> {
         let is_placing = || {
             self.cell.with(|it| {
                 it.namespaces.values().flat_map(|it| &it.deferred).any(deferred::is_committed)
             })
         };
-        while is_placing() && has_space() {
-            self.tick(Vec::new(), due.lead).await?;
+        while is_placing() && self.has_space() {
+            self.tick(Vec::new(), Shift(0)).await?;
         }
+        Some(())
+    }
+
+    async fn postpone(&self, due: Due) -> Option<()> {
         let (view, home) = (self.engine.as_ref(), placement::home(self.cell.descriptor()));
         let reached_ms = self.cell.with(|summary| summary.last_timestamp).unix_ms();
         let passed_ms = reached_ms.max(self.clock.advanced_ms());
@@ -64,9 +75,10 @@ impl StrongCore {
         });
         for namespace in namespaces {
             for rows in due.batches(view, home, namespace, passed_ms).map_while(Result::ok) {
-                if !has_space() {
+                if !self.has_space() {
                     break;
                 }
+                self.place_large_writes().await?;
                 self.tick(rows, due.lead).await?;
             }
         }
