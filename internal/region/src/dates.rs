@@ -50,6 +50,7 @@ impl Due {
     }
 
     /// The index rows of a namespace, in batches. Those up to `passed_ms` are left out, because no key comes back.
+    /// So are those of unreadable records, which must not cost the others their dates. [`pending`] reports them.
     pub fn batches(
         self,
         view: &dyn View,
@@ -67,7 +68,8 @@ impl Due {
                 let end = |ms| layout::dates_end(home, namespace, of_run, ms);
                 if of_run.0 < self.lead.0 && passed_ms < self.through_ms {
                     let (start, end) = (first.max(end(passed_ms)), end(self.through_ms));
-                    let rows = batch(view, &KeyRange::new(start.min(end.clone()), end))?;
+                    let rows =
+                        batch(view, &KeyRange::new(start.min(end.clone()), end), |_| Ok(()))?;
                     if let Some(last) = rows.last() {
                         rest.start = [&last[..], &[0]].concat().into();
                         return Ok(Some(rows));
@@ -106,17 +108,26 @@ pub fn pending(
         }
     }
     let earliest = runs.into_iter().min_by_key(|(at_ms, ..)| *at_ms);
-    earliest.map(|(_, namespace, run)| Ok((namespace, batch(view, &run)?))).transpose()
+    earliest.map(|(_, namespace, run)| Ok((namespace, batch(view, &run, Err)?))).transpose()
 }
 
-/// The first index rows of a range, as many as one write moves.
-fn batch(view: &dyn View, range: &KeyRange) -> Result<Vec<Bytes>, StorageError> {
+/// The first index rows of a range, as many as one write moves. A row is skipped if `unreadable` accepts its record's error.
+fn batch(
+    view: &dyn View,
+    range: &KeyRange,
+    unreadable: impl Fn(StorageError) -> Result<(), StorageError>,
+) -> Result<Vec<Bytes>, StorageError> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
-    for row in view.scan(Family::Expiry, range, false).take(threshold(PER_BATCH).max(2)) {
+    for row in view.scan(Family::Expiry, range, false) {
         let (row, _) = row?;
-        bytes += view.get(Family::Data, parse(&row)?.0.as_bytes())?.map_or(0, |it| it.len());
-        rows.push(row);
-        if bytes >= BYTES_PER_BATCH {
+        match view.get(Family::Data, parse(&row)?.0.as_bytes()) {
+            Ok(record) => {
+                bytes += record.map_or(0, |it| it.len());
+                rows.push(row);
+            }
+            Err(error) => unreadable(error)?,
+        }
+        if bytes >= BYTES_PER_BATCH || rows.len() >= threshold(PER_BATCH).max(2) {
             break;
         }
     }

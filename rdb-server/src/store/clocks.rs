@@ -85,7 +85,7 @@ impl StoreCore {
                         );
                     }
                     clock.record_advance(timestamp.unix_ms());
-clock.observe(timestamp);
+                    clock.observe(timestamp);
                 }
                 namespaces.changed(applied_index, META_POLL_INTERVAL).await;
             }

@@ -272,10 +272,6 @@ async fn a_date_survives_if_its_old_deadline_passes_while_the_stores_are_stopped
         let steps = [("EXISTS k h s lock", ":3"), ("SADD s new", ":1"), ("SCARD s", ":2")];
         redis.select(last, "1").await.expect(&steps).await;
         redis.cluster.restart_all(&all[..last]).await;
-        // A seal advances the time of every strong namespace in its region.
-        flaredb(&redis.cluster, &["ns", "set-mode", "cart", "strong", "--timeout", "30s"])
-            .await
-            .unwrap();
         redis.select(0, "0").await.expect(&[("SADD s new", ":1")]).await;
         for (store, database) in all.iter().flat_map(|it| [(*it, "0"), (*it, "1")]) {
             let mut client = redis.select(store, database).await;
@@ -304,4 +300,27 @@ async fn a_store_that_has_missed_advance_clock_brings_no_date_back() {
         client.until_within("EXISTS later", 1..=1).await;
         client.until_within("EXISTS k", 0..=0).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_switch_nor_a_large_write_lets_a_date_pass_after_a_stop() {
+    let Some(mut redis) = start_ahead(1).await else { return };
+    let (mut client, passes_at) = (redis.connect(0).await, now() + 15);
+    let date = (passes_at + 2 * 3600).to_string();
+    // These take so long to move that the seal, which advances the time of their region, arrives meanwhile.
+    let many = "for i = 1, 10000 do redis.call('SET', i, 'v', 'EXAT', ARGV[1]) end return 1";
+    assert_eq!(client.call(&["EVAL", many, "0", &date]).await, ":1");
+    client.expect(&[("SADD large old", ":1"), (&format!("EXPIREAT large {date}"), ":1")]).await;
+    // Its rows are still being put in place when the store is killed.
+    let members = (0..100_000).map(|it| it.to_string());
+    let add = Vec::from_iter(["SADD", "large"].map(String::from).into_iter().chain(members));
+    assert_eq!(client.call(&add).await, ":100000");
+    redis.cluster.kill_all(&[0]);
+    set_clocks_back(&redis);
+    eventually(START, "the old deadline passes", async || ensure(now() > passes_at, "early")).await;
+    redis.cluster.launch(0);
+    let switch = ["ns", "set-mode", "cart", "strong", "--timeout", "30s"];
+    eventually(START, "the switch ends", async || flaredb(&redis.cluster, &switch).await).await;
+    let steps = [("SET later v", "+OK"), ("DBSIZE", ":10002"), ("SCARD large", ":100001")];
+    redis.connect(0).await.expect(&steps).await;
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::dates;
+use rdb_storage::{Family, KeyRange, Scan, StorageError, View};
 use rdb_types::{Deadline, Shift};
 
 fn dated(key: &[u8], at_ms: u64) -> WriteOp {
@@ -122,4 +123,30 @@ fn due_dates_are_listed_once_and_move_without_advancing_the_time() {
     region.tick_with(Vec::new(), 0, 5000);
     let exists = |key: &str| region.get(key.as_bytes()).is_some();
     assert_eq!(["0", "299", "distant", "passed"].map(exists), [true, true, true, false]);
+}
+
+#[test]
+fn an_unreadable_record_keeps_no_other_date_from_being_postponed() {
+    struct Corrupt<'a>(&'a dyn View);
+    impl View for Corrupt<'_> {
+        fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+            match key.ends_with(b"bad") {
+                true => Err(StorageError::corruption("a block", "its checksum is wrong")),
+                false => self.0.get(family, key),
+            }
+        }
+
+        fn scan(&self, family: Family, range: &KeyRange, reverse: bool) -> Scan<'_> {
+            self.0.scan(family, range, reverse)
+        }
+    }
+    let mut region = Region::new();
+    region.writes(1, vec![dated(b"a", 1000), dated(b"bad", 1001), dated(b"c", 1002)]);
+    let (view, home) = (Corrupt(&region.engine), region.state.home());
+    let namespace = NamespaceId(put(b"", b"").namespace_id);
+    let due = dates::Due::default().next(Shift(7000), T0 + 5000).unwrap();
+    let rows = due.batches(&view, home, namespace, 0).flat_map(Result::unwrap);
+    let keys = rows.map(|it| layout::parse_date(&it).unwrap().0.user_key());
+    assert_eq!(Vec::from_iter(keys), ["a", "c"]);
+    assert!(dates::pending(&view, home, [(namespace, 0)], |_| true).is_err());
 }
