@@ -82,6 +82,7 @@ pub(super) async fn serve(
         input: BytesMut::new(),
         commands: VecDeque::new(),
         invalid: None,
+        has_deferred_input: false,
         intake: Intake::Small,
     };
     let (mut has_input, mut must_log_in) = (true, true);
@@ -140,7 +141,7 @@ pub(super) async fn serve(
             active_at = Instant::now();
             if connection.commands.is_empty() {
                 arrival.0.hold();
-                if listing.is_retiring() {
+                if listing.is_retiring() && !connection.has_deferred_input {
                     stop.cancel();
                 }
             }
@@ -315,6 +316,8 @@ struct Connection {
     commands: VecDeque<parse::Args>,
     /// The parse error that follows `commands` in the input.
     invalid: Option<Invalid>,
+    /// Whether `input` has the rest of the pipeline that `commands` began, which will ask for a turn.
+    has_deferred_input: bool,
     intake: Intake,
 }
 
@@ -332,11 +335,15 @@ impl Connection {
         if self.session.download.is_some() {
             return false;
         }
-        // The commands of a transaction are only queued.
-        let is_irregular = self.session.is_closing || self.session.transaction_bytes().is_some();
-        let (mut pipeline, mut turn) = (Pipeline { is_irregular, ..Pipeline::default() }, None);
-        if self.may_parse() && self.parse(&mut pipeline, Pipeline::needs_turn) {
-            turn = Box::pin(self.parse_in_turn(pipeline, stop)).await;
+        let mut turn = None;
+        if self.may_parse() {
+            let mut pipeline = Pipeline::new(self.session.transaction_bytes().is_some());
+            let needs_turn = self.parse(&mut pipeline, Pipeline::needs_turn);
+            // The commands so far run first, because they may change the namespace.
+            self.has_deferred_input = needs_turn && pipeline.is_divided;
+            if needs_turn && !pipeline.is_divided && !self.session.is_closing {
+                turn = Box::pin(self.parse_in_turn(pipeline, stop)).await;
+            }
         }
         if self.session.is_closing {
             return false;
@@ -441,8 +448,8 @@ impl Connection {
                 return None;
             }
         };
-        self.parse(&mut pipeline, |it| it.commands >= wanted);
-        turn.split(pipeline.writes.min(wanted)).filter(|_| !pipeline.is_irregular)
+        self.parse(&mut pipeline, |it| it.commands >= wanted || it.is_divided);
+        turn.split(pipeline.writes.min(wanted)).filter(|_| !pipeline.has_script)
     }
 
     /// Reads a little during a step. Returns false if it may not, or at the end of the input, which [`serve`] then finds too.

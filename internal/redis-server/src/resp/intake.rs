@@ -31,25 +31,41 @@ const FREE_WRITES: usize = 16;
 #[derive(Default)]
 pub(super) struct Pipeline {
     pub(super) commands: usize,
+    /// Those of a transaction are left out, because they are only queued.
     pub(super) writes: usize,
-    /// Whether a command may be slow or may change the namespace. A turn would then hold up others while the queue has space.
-    pub(super) is_irregular: bool,
+    /// Whether a command shares no batch, like `SELECT` or `EXEC`. A turn cannot cover what follows it.
+    pub(super) is_divided: bool,
+    /// A script may be slow, and its turn would hold up others while the queue has space.
+    pub(super) has_script: bool,
+    is_in_transaction: bool,
 }
 
 impl Pipeline {
+    pub(super) fn new(is_in_transaction: bool) -> Pipeline {
+        Pipeline { is_in_transaction, ..Pipeline::default() }
+    }
+
     /// Takes `None` for an unknown command.
     pub(super) fn add(&mut self, command: Option<&Command>) {
-        let is_plain = |it: &Command| {
-            matches!(it.handler, Handler::Data(_)) && !it.is_script() && !it.is_fcall()
-        };
         self.commands += 1;
-        self.writes += usize::from(command.is_some_and(|it| it.writes));
-        self.is_irregular |= !command.is_some_and(is_plain);
+        match command.filter(|it| matches!(it.handler, Handler::Data(_))) {
+            Some(_) if self.is_in_transaction => {}
+            Some(command) => {
+                self.writes += usize::from(command.writes);
+                self.has_script |= command.is_script() || command.is_fcall();
+            }
+            None => self.is_divided = true,
+        }
+        match command.map(|it| it.name) {
+            Some("multi") => self.is_in_transaction = true,
+            Some("exec" | "discard" | "reset") => self.is_in_transaction = false,
+            _ => {}
+        }
     }
 
     /// Whether any further command must wait for a turn.
     pub(super) fn needs_turn(&self) -> bool {
-        self.writes >= FREE_WRITES && !self.is_irregular
+        self.writes >= FREE_WRITES && !self.has_script
     }
 }
 

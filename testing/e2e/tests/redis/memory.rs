@@ -120,14 +120,17 @@ async fn clients_that_append_to_large_values_take_turns_in_1_gib() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_pipelines_waits_in_the_sockets_and_none_is_refused() {
-    for database in ["0", "1"] {
+    // Commands that share no batch come first in one case, and in the middle in the other.
+    let others = [("MULTI", "+OK"), ("DISCARD", "+OK"), ("PING", "+PONG")];
+    for (database, others_at) in [("0", 0), ("1", 20)] {
         let timeouts = ["--request-timeout", "5s", "--script-timeout", "5s"];
         let Some(redis) = start_in_1_gib(timeouts).await else { return };
         let mut clients = Vec::new();
         for _ in 0..600 {
             clients.push(redis.select(0, database).await);
         }
-        let steps = [("SET k v", "+OK"); 500];
+        let mut steps = vec![("SET k v", "+OK"); 500];
+        steps.splice(others_at..others_at, others);
         join_all(clients.iter_mut().map(|it| it.pipeline(&steps))).await;
         let peak = redis.connect(0).await.info("used_memory_peak:").await >> 20;
         assert!(peak < 350, "{peak} MiB");
