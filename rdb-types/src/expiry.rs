@@ -77,6 +77,13 @@ impl Deadline {
         Some(Deadline::date(old.back().unsigned(self.at_ms), lead).after(now_ms))
     }
 
+    /// A deadline that has not passed as readers see it, if it is a date that has yet to be [moved](Deadline::moved) to a larger
+    /// clock lead. A smaller one waits for the move, because it could hide the key.
+    #[must_use]
+    pub fn postponed(self, lead: Shift) -> Deadline {
+        self.moved(lead, 0).filter(|moved| moved.at_ms > self.at_ms).unwrap_or(self)
+    }
+
     /// The time, followed by the clock lead if it is a date.
     pub fn encode(self) -> Bytes {
         let mut out = self.at_ms.to_be_bytes().to_vec();

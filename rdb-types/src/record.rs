@@ -195,17 +195,15 @@ impl Record {
         Record { expires_at_ms: at_ms, date_lead, ..self }
     }
 
-    /// A live key as readers see it, if its date has yet to be [moved](Deadline::moved) to a larger clock lead. A smaller one
-    /// waits for the move, because it could hide the key. So does a field, which must agree with its index row.
+    /// A live key with its date [postponed](Deadline::postponed). A field's row stays as it is, because a writer finds its
+    /// index row by it.
     #[must_use]
     pub fn with_clock_lead(self, lead: impl FnOnce() -> Shift) -> Record {
         if self.date_lead.is_none() || self.kind == Kind::Row {
             return self;
         }
-        match self.deadline().moved(lead(), 0) {
-            Some(moved) if moved.at_ms > self.expires_at_ms => self.with_deadline(moved),
-            _ => self,
-        }
+        let deadline = self.deadline().postponed(lead());
+        self.with_deadline(deadline)
     }
 
     /// The deadlines of a hash's fields. Any other record has none.

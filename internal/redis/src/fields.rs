@@ -49,7 +49,8 @@ impl Db<'_> {
             self.changes.rows.get(&hash.key).is_some_and(|it| it.writes.contains_key(&subkey));
         Ok(self
             .row_with_deadline(hash, &subkey)?
-            .filter(|(_, deadline)| is_written || self.observe(hash, deadline.at_ms)))
+            .filter(|(_, deadline)| is_written || self.observe(hash, deadline.at_ms))
+            .map(|(value, deadline)| (value, deadline.postponed(self.now.lead))))
     }
 
     /// Writes or removes a field, and returns whether it was visible. [`Db::save_hash`] must follow.

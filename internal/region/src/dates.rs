@@ -18,7 +18,7 @@ use crate::layout;
 use bytes::Bytes;
 use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, StorageError, View};
-use rdb_types::{GlobalKey, NamespaceId, RegionId, Shift};
+use rdb_types::{Deadline, GlobalKey, NamespaceId, RegionId, Shift};
 
 /// The most dates that one batch moves.
 const PER_BATCH: usize = 256;
@@ -46,6 +46,20 @@ impl Due {
             lead,
             after_ms,
             through_ms,
+        })
+    }
+
+    /// Whether a reader may use the time `now_ms`, given that the dates of `self` have been postponed.
+    pub fn covers(self, lead: Shift, now_ms: u64) -> bool {
+        lead.0 <= 0 || (lead == self.lead && now_ms + DUE_WITHIN_MS / 2 < self.through_ms)
+    }
+
+    /// Whether the index row of a date that has just arrived is among these, and has not passed by the corrected clock.
+    pub fn includes(self, row: &Bytes, now_ms: u64, advanced_ms: u64) -> bool {
+        layout::parse_date(row).is_some_and(|(_, of, at_ms)| {
+            let date = Deadline { at_ms, date_lead: Some(of) };
+            (advanced_ms + 1..=self.through_ms).contains(&at_ms)
+                && date.postponed(self.lead).at_ms > at_ms.max(now_ms)
         })
     }
 

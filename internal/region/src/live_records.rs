@@ -15,8 +15,8 @@ use rdb_proto::backup;
 use rdb_proto::raft::DeferredRows;
 use rdb_runtime::tasks::threshold;
 use rdb_storage::{Family, KeyRange, StorageError, View};
-use rdb_types::collection::{Kind, row_key};
-use rdb_types::deadlines::{BACKUP_KIND, BY_DEADLINE, parse_subkey};
+use rdb_types::collection::{Header, Kind, MEMBER_AT, row_key};
+use rdb_types::deadlines::{self, BACKUP_KIND, BY_DEADLINE, Deadlines, parse_subkey};
 use rdb_types::key::{PREFIX_BYTES, prefix_end};
 use rdb_types::{GlobalKey, NamespaceId, Record, RegionId, Shift, Timestamp};
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl LiveRecords {
         LiveRecords { uploads, view, shard, sweeps: None, rest, cursor: None, lead: Shift(0) }
     }
 
-    /// Gives the keys their dates [under this clock lead](Record::with_clock_lead), instead of the stored ones.
+    /// Gives the keys and fields their dates [under this clock lead](Record::with_clock_lead), instead of the stored ones.
     #[must_use]
     pub fn with_clock_lead(self, lead: Shift) -> LiveRecords {
         LiveRecords { lead, ..self }
@@ -138,7 +138,7 @@ impl LiveRecords {
         cursor: Option<Bytes>,
     ) -> Result<Option<Bytes>, StorageError> {
         if cursor.is_none() {
-            page.push(key, record.expires_at_ms, Bytes::new(), record.clone());
+            page.push(key, record.expires_at_ms, Bytes::new(), self.summarized(key, record)?);
         }
         let Some(header) = record.header() else {
             return Ok(None);
@@ -148,15 +148,55 @@ impl LiveRecords {
             if page.is_full() {
                 return Ok(Some(subkey));
             }
-            let is_swept = self.sweeps.iter().any(|it| it.removes(key, &subkey, row.timestamp));
-            // A field with a deadline takes the place of its index row.
-            if row.timestamp > header.cleared_at && row.expires_at_ms == 0 && !is_swept {
-                let field = parse_subkey(&subkey).map(|(_, field)| self.row(key, &field));
-                let field = field.transpose()?.flatten();
-                page.push(key, record.expires_at_ms, subkey, field.unwrap_or(row));
+            if let Some((subkey, row)) = self.copied_row((key, &header), subkey, row)? {
+                page.push(key, record.expires_at_ms, subkey, row);
             }
         }
         Ok(None)
+    }
+
+    /// A row as a backup has it, if it does. A field with a deadline takes the place of its index row.
+    fn copied_row(
+        &self,
+        (key, header): (&Bytes, &Header),
+        subkey: Bytes,
+        row: Record,
+    ) -> Result<Option<(Bytes, Record)>, StorageError> {
+        let is_swept = self.sweeps.iter().any(|it| it.removes(key, &subkey, row.timestamp));
+        if row.timestamp <= header.cleared_at || row.expires_at_ms != 0 || is_swept {
+            return Ok(None);
+        }
+        let Some((_, name)) = parse_subkey(&subkey) else { return Ok(Some((subkey, row))) };
+        let Some(field) = self.row(key, &name)? else { return Ok(Some((subkey, row))) };
+        let deadline = field.deadline().postponed(self.lead);
+        let now = || self.now(GlobalKey::new(self.namespace(), key).as_bytes());
+        Ok(Some(match deadline == field.deadline() || field.is_expired_at(now().unix_ms()) {
+            true => (subkey, field),
+            false => (deadlines::subkey(deadline.at_ms, &name[MEMBER_AT..]), field),
+        }))
+    }
+
+    /// A key's record. That of a hash summarizes the deadlines that its fields get.
+    fn summarized(&self, key: &Bytes, record: &Record) -> Result<Record, StorageError> {
+        let may_move = self.lead.0 > 0 && record.deadlines().count > 0;
+        let Some(header) = may_move.then(|| record.header()).flatten() else {
+            return Ok(record.clone());
+        };
+        let mut summary = Deadlines::default();
+        for found in self.rows(key, Bytes::from_static(&[BY_DEADLINE])) {
+            let (subkey, row) = found?;
+            if !subkey.starts_with(&[BY_DEADLINE]) {
+                break;
+            }
+            let copied = self.copied_row((key, &header), subkey, row)?;
+            if let Some((at_ms, _)) = copied.and_then(|(subkey, _)| parse_subkey(&subkey)) {
+                summary.replace(0, at_ms);
+            }
+        }
+        Ok(Record {
+            value: Header { fields: summary.encode(), ..header }.encode(),
+            ..record.clone()
+        })
     }
 
     fn namespace(&self) -> NamespaceId {
@@ -181,12 +221,16 @@ impl LiveRecords {
         }))
     }
 
-    fn live(&self, global: &[u8], stored: Bytes) -> Result<Option<Record>, StorageError> {
+    /// The time at which a global key is read.
+    fn now(&self, global: &[u8]) -> Timestamp {
         let extents = &self.shard.extents;
         let after = extents.partition_point(|extent| *extent.start <= *global);
-        let now = extents.get(after.saturating_sub(1)).map_or(0, |extent: &Extent| extent.now);
-        let is_live =
-            |it: &Record| !it.tombstone && (it.kind == Kind::Row || !it.is_expired(Timestamp(now)));
+        Timestamp(extents.get(after.saturating_sub(1)).map_or(0, |extent: &Extent| extent.now))
+    }
+
+    fn live(&self, global: &[u8], stored: Bytes) -> Result<Option<Record>, StorageError> {
+        let now = self.now(global);
+        let is_live = |it: &Record| !it.tombstone && (it.kind == Kind::Row || !it.is_expired(now));
         Ok(Some(decode(stored)?).filter(is_live).map(|it| it.with_clock_lead(|| self.lead)))
     }
 

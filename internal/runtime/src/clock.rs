@@ -100,6 +100,8 @@ struct Comparison {
     advanced_ms: u64,
     /// The value of [`TIME_ROW`].
     stored_time_ms: u64,
+    /// The value of [`LEAD_ROW`].
+    stored_lead_ms: i64,
     /// Whether an ignored wall clock step was already logged.
     step_logged: bool,
 }
@@ -229,6 +231,7 @@ impl StoreClock {
                 lead_ms: 0,
                 advanced_ms: 0,
                 stored_time_ms,
+                stored_lead_ms: last_lead_ms as i64,
                 step_logged: false,
             }),
             confirmed: Notify::new(),
@@ -372,8 +375,10 @@ impl StoreClock {
             tracing::info!(lead_ms, "the clock lead has changed");
         }
         let time_ms = now_ms.saturating_add_signed(wall_ms.saturating_add(lead_ms));
-        if is_fine && lead_ms > 0 && time_ms > compared.stored_time_ms + BOUND_WINDOW_MS {
-            compared.stored_time_ms = time_ms;
+        // A lead that has been used up is stored once as 0, or a later start would assume it again.
+        let has_lead = lead_ms > 0 || compared.stored_lead_ms > 0;
+        if is_fine && has_lead && time_ms > compared.stored_time_ms + BOUND_WINDOW_MS {
+            (compared.stored_time_ms, compared.stored_lead_ms) = (time_ms, lead_ms);
             let mut batch = WriteBatch::new();
             batch.put(Family::Region, layout::row(TIME_ROW), time_ms.to_be_bytes());
             batch.put(Family::Region, layout::row(LEAD_ROW), lead_ms.to_be_bytes());

@@ -141,6 +141,10 @@ impl LoadingService {
                 data => {
                     let load = tables.load_of(name, id)?;
                     let hidden = tables.namespace(&load.hidden_name()).ok_or_else(superseded)?;
+                    if let Err(error) = self.check_clocks(load) {
+                        self.fail(load, error.message.clone(), deadline).await?;
+                        return Err(error);
+                    }
                     let data = data.shifted(Shift(load.clock_lead_ms));
                     let expired = self.load_shards(hidden, id, data, deadline).await?;
                     Ok(LoadResponse { expired, ..Default::default() })
@@ -148,6 +152,18 @@ impl LoadingService {
             }
         };
         self.gate.run(context, call, work).await
+    }
+
+    /// Fails if the clocks have been set back during a load. Its dates cannot follow them before it ends, and may have passed.
+    fn check_clocks(&self, load: &Load) -> Result<(), Error> {
+        let step_ms = self.router.clock_lead().0 - load.clock_lead_ms;
+        let ignored_ms = 2 * self.gate.config().consistency.max_clock_skew.as_millis() as i64;
+        if load.has_lifetimes || step_ms <= ignored_ms {
+            return Ok(());
+        }
+        let text =
+            "the clocks were set back meanwhile, so keys may have expired early; run it again";
+        Err(refused(text.to_owned()))
     }
 
     /// Hands a load to the publisher, and waits for the outcome for as long as the request may take.

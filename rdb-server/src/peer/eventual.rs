@@ -58,7 +58,6 @@ use rdb_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -209,10 +208,8 @@ struct Shared {
     compare_limiters: Mutex<BTreeMap<StoreId, AdmissionLimiter>>,
     /// The time of the last request from each replica that is syncing a namespace from here.
     syncing: Mutex<BTreeMap<(NamespaceId, StoreId), Instant>>,
-    /// Set from the start until the dates that are due have been postponed, and whenever more are. Their keys would seem absent.
-    is_postponing: AtomicBool,
-    /// The namespaces in which that had to wait at the start, because they were being sealed. Such a seal would expire the keys, so it must abort.
-    unpostponed: Mutex<BTreeSet<NamespaceId>>,
+    /// The dates that the writer last postponed in each namespace. The keys of those that are due would seem absent.
+    postponed: Mutex<BTreeMap<NamespaceId, rdb_region::dates::Due>>,
     started: Instant,
     stop: CancellationToken,
 }
@@ -269,7 +266,6 @@ impl Eventual {
         let push_limiter = AdmissionLimiter::within(QUEUE_CAPACITY, &core.queue_budgets.pushes);
         let (sender, inbox) = mpsc::channel(QUEUE_CAPACITY + write_limiter.max_permits());
         let tail = Mutex::new(Tail::new(core.tail_budget.clone()));
-        let is_postponing = AtomicBool::new(core.clock.lead().0 > 0);
         let shared = Arc::new(Shared {
             core,
             region,
@@ -291,8 +287,7 @@ impl Eventual {
             seal_asked_at: Mutex::default(),
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
-            is_postponing,
-            unpostponed: Mutex::default(),
+            postponed: Mutex::default(),
             started: Instant::now(),
             stop,
         });
@@ -374,16 +369,12 @@ impl Eventual {
     }
 
     /// Waits until the dates that are due have been postponed.
-    pub(crate) async fn await_dates(&self, deadline: Instant) -> Result<(), Error> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(10);
-        while self.0.is_postponing.load(Ordering::Acquire) {
-            if Instant::now() + POLL_INTERVAL >= deadline {
-                let why = "this store is moving expiry dates, because the clocks were set back; try again";
-                return Err(Error::new(Reason::NotReady, why).with("region", self.0.region));
-            }
-            Box::pin(tokio::time::sleep(POLL_INTERVAL)).await;
-        }
-        Ok(())
+    pub(crate) async fn await_dates(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        self.0.await_dates(namespace, deadline).await
     }
 
     /// The timestamp against which local reads check expiry.

@@ -207,7 +207,7 @@ impl Region {
             ));
         }
         if route.mode == Mode::Eventual {
-            peer.eventual().await_dates(waits.deadline).await?;
+            peer.eventual().await_dates(namespace, waits.deadline).await?;
         }
         let token = session::decode_for(peer.cluster(), peer.home(), &options.session)?;
         if let Some(token) = &token {

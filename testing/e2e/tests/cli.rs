@@ -23,7 +23,7 @@ mod lock;
 mod modes;
 mod placement;
 mod ready;
-mod real_stores;
+pub(crate) mod real_stores;
 mod s3;
 mod scrub;
 mod slow_log;

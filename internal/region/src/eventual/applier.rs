@@ -147,6 +147,7 @@ pub struct EventualApplier<'a> {
     conflicts_found: u64,
     /// Reader-visible changes, in order.
     changes: Vec<(NamespaceId, Change)>,
+    stale_dates: Vec<(NamespaceId, Bytes)>,
 }
 
 /// The results of a batch, valid once it is written.
@@ -157,6 +158,8 @@ pub struct AppliedBatch {
     pub states: BTreeMap<NamespaceId, EventualState>,
     /// The entries that it appends to this store's origin logs, in order.
     pub own_entries: Vec<OwnEntry>,
+    /// The index rows of the new dates whose clock lead is too small, also of those that had expired when they arrived.
+    pub stale_dates: Vec<(NamespaceId, Bytes)>,
     /// The state of the request id table.
     pub ids: IdTable,
     /// The checkpoints to pass to the next batch.
@@ -208,6 +211,7 @@ impl<'a> EventualApplier<'a> {
             largest: Timestamp::ZERO,
             conflicts_found: 0,
             changes: Vec::new(),
+            stale_dates: Vec::new(),
         }
     }
 
@@ -387,6 +391,12 @@ impl<'a> EventualApplier<'a> {
                 index(row, global.as_bytes());
             }
         }
+        if let Some(new) = &new
+            && new.date_lead.is_some_and(|lead| lead.0 < self.clock_lead.0)
+            && old.as_ref().is_none_or(|old| old.deadline() != new.deadline())
+        {
+            self.stale_dates.extend(rows::date_row(region, &global, new).map(|it| (namespace, it)));
+        }
         if let Some(old) = &old {
             self.batch.note_replaced(Family::Data, old.size_bytes(key));
         }
@@ -425,6 +435,7 @@ impl<'a> EventualApplier<'a> {
             largest: self.largest,
             conflicts: self.conflicts_found,
             changes: self.changes,
+            stale_dates: self.stale_dates,
         }
     }
 }

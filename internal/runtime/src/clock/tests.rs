@@ -395,3 +395,19 @@ async fn a_reboot_counts_its_downtime_despite_a_lead() {
     rebooted.clock.joined(1);
     assert_eq!((rebooted.clock.cluster_ms(), rebooted.clock.lead()), (NOW + 25_000, Shift(HOUR)));
 }
+
+#[tokio::test]
+async fn a_start_does_not_assume_a_lead_that_was_used_up() {
+    let fixture = clock_of(Arc::new(MemoryEngine::new()), NOW, 1, 0);
+    fixture.clock.joined(1);
+    for step_ms in [-2 * HOUR, 2 * HOUR] {
+        fixture.hands.monotonic_ms.fetch_add(4_000, Ordering::Relaxed);
+        fixture.step_wall(step_ms);
+        fixture.clock.compare();
+    }
+    fixture.clock.reserve(1).await.unwrap();
+    let rebooted = clock_of(fixture.engine.clone(), ahead(-HOUR), 2, 0);
+    rebooted.clock.joined(1);
+    let elapsed_ms = rebooted.clock.cluster_ms() - NOW;
+    assert!((8_000..10_000).contains(&elapsed_ms), "{elapsed_ms}");
+}

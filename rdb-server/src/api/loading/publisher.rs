@@ -83,6 +83,7 @@ impl LoadingService {
         if loaded.iter().any(|it| it.counters.is_none_or(|it| it.epoch < min.epoch)) {
             return Err(refused("it was switched meanwhile".to_owned()));
         }
+        self.check_clocks(load)?;
         if load.settings.is_none() {
             check_quota(last, &loaded)?;
         }

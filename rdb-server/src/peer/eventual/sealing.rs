@@ -68,18 +68,18 @@ pub(super) async fn handle(shared: &Arc<Shared>, ask: AskSealing) -> Result<Seal
         let durable = durable.ok_or_else(|| stale_epoch_error(namespace, epoch))?;
         // Only a session asks for a sync.
         if !ask.syncs_first {
+            shared.check_dates_moved(namespace)?;
             let mut asked_at = shared.seal_asked_at.lock();
             asked_at.retain(|_, at| at.elapsed() < PREPARED_FOR);
             asked_at.insert(namespace, Instant::now());
         }
         return Ok(reply_of(epoch, &durable));
     }
-    if ask.promise && shared.unpostponed.lock().contains(&namespace) {
-        let why = "this replica has started during the seal, and must first move its expiry dates";
-        return Err(Error::new(Reason::NotReady, why));
-    }
     if ask.promise {
         fetch_up_to_fence(shared, namespace, epoch, &fence, &ask).await?;
+        // The seal would expire the keys of the dates that are due. It aborts instead, and they can then move.
+        shared.check_dates_moved(namespace)?;
+        shared.postpone_dates(namespace).await?;
         let cutoff_ms = ask.expiry_cutoff_ms;
         while !run_seal_job(shared, namespace, epoch, SealWork::Expire { cutoff_ms }).await? {}
     } else {

@@ -17,12 +17,12 @@ mod round;
 
 use super::Shared;
 use crate::peer::corruption::ReadKind;
+use bytes::Bytes;
 use inbox::{Inbox, SyncGuard};
 use job::PendingResponse;
 pub(super) use job::{Job, SealWork, SyncPiece};
 use parking_lot::Mutex;
 use rdb_diagnostics::timeline::Phase;
-use rdb_region::dates::Due;
 use rdb_region::eventual::applier::RESERVED_NUMBERS;
 use rdb_region::eventual::checkpoints::Checkpoints;
 use rdb_region::eventual::state::load_ids;
@@ -31,11 +31,10 @@ use rdb_region::request_ids::IdTable;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::prefetch::{Readers, prefetch};
 use rdb_storage::{Durability, StorageError, Submission, WriteBatch};
-use rdb_types::{Epoch, NamespaceId, Timestamp};
+use rdb_types::{Epoch, NamespaceId, Shift, Timestamp};
 use round::Round;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -95,28 +94,21 @@ impl SyncWaiters {
 struct WriterState {
     ids: IdTable,
     checkpoints: Checkpoints,
-    /// The dates that were last postponed in each namespace.
-    postponed: BTreeMap<NamespaceId, Due>,
+    /// The index rows of the dates that have just arrived with too small a clock lead.
+    stale_dates: BTreeMap<NamespaceId, BTreeSet<Bytes>>,
 }
 
 /// Runs the writer until the region stops.
 pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
     let mut writer_state = match load_ids(shared.region, shared.core.engine.as_ref()) {
         Ok(ids) => {
-            WriterState { ids, checkpoints: Checkpoints::default(), postponed: BTreeMap::new() }
+            WriterState { ids, checkpoints: Checkpoints::default(), stale_dates: BTreeMap::new() }
         }
         Err(error) => return stop_store(&shared, &error.to_string()),
     };
     for namespace in shared.served().into_keys() {
         let jobs = vec![barrier_job(namespace)];
         if let Err(error) = do_batch(&shared, &mut writer_state, jobs, None).await {
-            return stop_store(&shared, &error);
-        }
-    }
-    if shared.is_postponing.load(Ordering::Acquire) {
-        let served = BTreeSet::from_iter(shared.served().into_keys());
-        shared.unpostponed.lock().clone_from(&served);
-        if let Err(error) = dates::postpone(&shared, &mut writer_state, served).await {
             return stop_store(&shared, &error);
         }
     }
@@ -139,6 +131,15 @@ pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
         let loaded =
             prefetch(&shared.core.engine, &mut batch.iter().flat_map(Job::keys), Readers::Many);
         loaded.await;
+        let mut guard = Some(guard);
+        // Other stores' writes may bring dates that must move before a client's write finds them expired.
+        if shared.core.clock.lead() != Shift(0) && batch.iter().any(Job::is_merge) {
+            let merges = Vec::from_iter(batch.extract_if(.., |job| job.is_merge()));
+            let guard = guard.take_if(|_| batch.is_empty());
+            if let Err(error) = do_batch(&shared, &mut writer_state, merges, guard).await {
+                return stop_store(&shared, &error);
+            }
+        }
         let timed = batch.iter().filter(|job| job.depends_on_time());
         let expiring = timed.map(Job::namespace).collect();
         if let Err(error) = dates::postpone(&shared, &mut writer_state, expiring).await {
@@ -153,7 +154,7 @@ pub(super) async fn run(shared: Arc<Shared>, receiver: mpsc::Receiver<Job>) {
         if let Err(error) = reserve(&shared, &mut writer_state, written_to).await {
             return stop_store(&shared, &error);
         }
-        if let Err(error) = do_batch(&shared, &mut writer_state, batch, Some(guard)).await {
+        if let Err(error) = do_batch(&shared, &mut writer_state, batch, guard).await {
             return stop_store(&shared, &error);
         }
     }
@@ -238,6 +239,7 @@ async fn do_batch(
     let mut applier =
         EventualApplier::new(shared.core.me, shared.home, engine.as_ref(), writer_state.ids);
     applier.within(&shared.core.cell);
+    applier.clock_lead = shared.core.clock.lead();
     applier.list_hidden_within(shared.core.queue_budgets.pushes.max_bytes());
     applier.resume(std::mem::take(&mut writer_state.checkpoints));
     applier.use_log_ids(shared.core.cell.with(|summary| summary.ids));
@@ -367,6 +369,9 @@ async fn do_batch(
     }
     shared.core.cell.staging().record(changed);
     (writer_state.ids, writer_state.checkpoints) = (applied.ids, applied.checkpoints);
+    for (namespace, row) in applied.stale_dates {
+        writer_state.stale_dates.entry(namespace).or_default().insert(row);
+    }
     let counters = &shared.core.counters;
     for (namespace, state) in &states {
         shared.with_arrivals(*namespace, |arrivals, _| arrivals.record(state, began));

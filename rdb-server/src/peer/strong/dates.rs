@@ -17,6 +17,8 @@ pub(in crate::peer) struct Postponed {
     due: Due,
     /// The term in which it led then.
     term: u64,
+    /// The sum of the namespaces' epochs then. One that has become strong was left out of the search.
+    epochs: u64,
 }
 
 impl StrongCore {
@@ -31,7 +33,11 @@ impl StrongCore {
         if last.term != term {
             // The index is complete only when the entries of earlier terms have been applied.
             Box::pin(self.tick(Vec::new(), Shift(0))).await?;
-            *last = Postponed { due: Due::default(), term };
+            *last = Postponed { term, ..Postponed::default() };
+        }
+        let epochs = self.cell.with(|it| it.namespaces.values().map(|it| it.epoch.0).sum());
+        if last.epochs != epochs {
+            *last = Postponed { due: Due::default(), term, epochs };
         }
         while let Some(due) = last.due.next(self.clock.lead(), self.clock.next_timestamp_ms()) {
             // A large write from before the correction may hold dates that the index does not list yet.

@@ -27,7 +27,7 @@ pub(super) fn endpoints(cluster: &Cluster) -> String {
     cluster.endpoints().join(",")
 }
 
-pub(super) fn client(cluster: &Cluster) -> Client {
+pub(crate) fn client(cluster: &Cluster) -> Client {
     Client::new(ClientOptions::new(cluster.endpoints()).with_request_timeout(TIMEOUT)).unwrap()
 }
 

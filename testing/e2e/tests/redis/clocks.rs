@@ -1,10 +1,12 @@
 //! Tests lifetimes and deadlines after the clocks of all stores have been corrected.
 
 use super::{Cluster, Redis, Resp, resp};
+use crate::cli::backup::step;
 use crate::cli::import_redis::Valkey;
 use crate::placement::shard_outages::flaredb;
 use rdb_e2e::cluster::START;
 use rdb_e2e::wait::eventually;
+use rdb_proto::backup::load_request::Step;
 use rdb_testkit::process::faketime_env;
 use rdb_testkit::wait::ensure;
 use std::sync::LazyLock;
@@ -96,6 +98,16 @@ fn set_clocks_back(redis: &Redis) {
     let [file, corrected] = ["faketime", "faketime.new"].map(|it| redis.cluster.dir().join(it));
     std::fs::write(&corrected, "+0").unwrap();
     std::fs::rename(corrected, file).unwrap();
+}
+
+/// Sets keys with one date, which take a while to move.
+async fn set_many(client: &mut Resp, count: usize, date: u64) {
+    let commands = Vec::from_iter((0..count).map(|key| format!("SET {key} v EXAT {date}")));
+    client.pipeline(&Vec::from_iter(commands.iter().map(|it| (&**it, "+OK")))).await;
+}
+
+async fn await_time(seconds: u64) {
+    eventually(START, "the old deadline passes", async || ensure(now() > seconds, "early")).await;
 }
 
 async fn await_listener(redis: &Redis, store: usize) {
@@ -228,19 +240,19 @@ async fn an_import_from_a_server_with_the_right_time_keeps_its_lifetimes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_eventual_replica_that_is_cut_off_moves_its_dates_itself() {
     let Some(mut redis) = start_ahead(3).await else { return };
-    let write = format!("HSETEX h EXAT {} FIELDS 1 f v", *DATE);
-    redis.select(2, "1").await.expect(&[(&*write, ":1")]).await;
+    redis.select(2, "1").await.expect(&[(&*format!("SET k v EXAT {}", *DATE), "+OK")]).await;
+    let address = redis.cluster.http_addr(2);
+    let version = async || {
+        let sent = rdb_testkit::http::send(address, "GET", "/v1/kv/cart/k", &[], b"").await;
+        let sent = sent?;
+        ensure(sent.status == 200, &sent.body).map(|()| sent.header("etag").to_owned())
+    };
+    let before = version().await.unwrap();
     redis.cluster.kill_all(&[0, 1, 2]);
     set_clocks_back(&redis);
     redis.cluster.launch(2);
-    await_listener(&redis, 2).await;
-    // Unlike a key, a field shows its date only once that has been moved.
-    let (mut client, expected) = (redis.select(2, "1").await, format!(":{}", *DATE));
-    eventually(START, "the date is moved", async || {
-        let found = client.run("HEXPIRETIME h FIELDS 1 f").await;
-        ensure(found.contains(&expected), found)
-    })
-    .await;
+    eventually(START, "the date is moved", async || ensure(version().await? != before, "not yet"))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -263,8 +275,7 @@ async fn a_date_survives_if_its_old_deadline_passes_while_the_stores_are_stopped
         }
         redis.cluster.kill_all(&all);
         set_clocks_back(&redis);
-        let has_passed = async || ensure(now() > passes_at + 5, "early");
-        eventually(START, "the old deadline passes", has_passed).await;
+        await_time(passes_at + 5).await;
 
         // An eventual replica takes a write before it has heard from any other.
         redis.cluster.launch(last);
@@ -308,8 +319,7 @@ async fn neither_a_switch_nor_a_large_write_lets_a_date_pass_after_a_stop() {
     let (mut client, passes_at) = (redis.connect(0).await, now() + 15);
     let date = (passes_at + 2 * 3600).to_string();
     // These take so long to move that the seal, which advances the time of their region, arrives meanwhile.
-    let many = "for i = 1, 10000 do redis.call('SET', i, 'v', 'EXAT', ARGV[1]) end return 1";
-    assert_eq!(client.call(&["EVAL", many, "0", &date]).await, ":1");
+    set_many(&mut client, 10_000, passes_at + 2 * 3600).await;
     client.expect(&[("SADD large old", ":1"), (&format!("EXPIREAT large {date}"), ":1")]).await;
     // Its rows are still being put in place when the store is killed.
     let members = (0..100_000).map(|it| it.to_string());
@@ -317,10 +327,102 @@ async fn neither_a_switch_nor_a_large_write_lets_a_date_pass_after_a_stop() {
     assert_eq!(client.call(&add).await, ":100000");
     redis.cluster.kill_all(&[0]);
     set_clocks_back(&redis);
-    eventually(START, "the old deadline passes", async || ensure(now() > passes_at, "early")).await;
+    await_time(passes_at).await;
     redis.cluster.launch(0);
     let switch = ["ns", "set-mode", "cart", "strong", "--timeout", "30s"];
     eventually(START, "the switch ends", async || flaredb(&redis.cluster, &switch).await).await;
     let steps = [("SET later v", "+OK"), ("DBSIZE", ":10002"), ("SCARD large", ":100001")];
     redis.connect(0).await.expect(&steps).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_field_has_its_date_in_replies_and_backups_before_that_is_moved() {
+    let Some(mut redis) = start_ahead(1).await else { return };
+    let (mut client, date) = (redis.connect(0).await, *DATE);
+    set_many(&mut client, 60_000, date - 1).await;
+    let dated = format!("HSETEX h EXAT {date} FIELDS 1 date v");
+    client.expect(&[(&*dated, ":1"), ("HSETEX h EX 7200 FIELDS 1 other v", ":1")]).await;
+    redis.cluster.kill_all(&[0]);
+    set_clocks_back(&redis);
+    redis.cluster.restart_all(&[0]).await;
+
+    let read = "EVAL_RO return(redis.call('HEXPIRETIME','h','FIELDS',1,'date')[1]) 1 h";
+    let steps = [(read, &*format!(":{date}"))];
+    let backup = redis.cluster.dir().join("all.backup");
+    let backup = backup.to_str().unwrap();
+    redis.connect(0).await.expect(&steps).await;
+    flaredb(&redis.cluster, &["backup", "create", backup]).await.unwrap();
+    let restore = ["backup", "restore", backup, "-n", "default", "--as", "copy"];
+    flaredb(&redis.cluster, &restore).await.unwrap();
+    redis.select(0, "copy").await.expect(&steps).await;
+    flaredb(&redis.cluster, &["verify", "copy", "--deep"]).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_fails_if_the_clocks_are_set_back_before_it_ends() {
+    let Some(redis) = start_ahead(1).await else { return };
+    let client = crate::cli::real_stores::client(&redis.cluster);
+    let next =
+        [("a", Step::Records(Default::default())), ("bb", Step::Publish(Default::default()))];
+    for (name, _) in &next {
+        step(&client, name, Step::Begin(Default::default())).await.unwrap();
+    }
+    set_clocks_back(&redis);
+    await_right_time(&mut redis.connect(0).await).await;
+    for (name, next) in next {
+        let error = step(&client, name, next).await.unwrap_err().to_string();
+        assert!(error.contains("the clocks were set back"), "{name}: {error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_read_nor_a_switch_overtakes_the_moves_of_eventual_dates() {
+    for switches in [false, true] {
+        let Some(redis) = start_ahead(1).await else { return };
+        let (mut client, passes_at) = (redis.select(0, "1").await, now() + 20);
+        set_many(&mut client, 40_000, passes_at + 2 * 3600).await;
+        await_time(passes_at - 5).await;
+        set_clocks_back(&redis);
+        await_right_time(&mut client).await;
+        if switches {
+            let switch = ["ns", "set-mode", "cart", "strong", "--timeout", "30s"];
+            eventually(START, "the switch", async || flaredb(&redis.cluster, &switch).await).await;
+            await_time(passes_at).await;
+        } else {
+            redis.cluster.pause(0);
+            await_time(passes_at).await;
+            redis.cluster.resume(0);
+        }
+        // This key moves last.
+        eventually(START, "the dates have moved", async || {
+            let found = client.run("EXISTS 9999").await;
+            assert_ne!(found, ":0");
+            ensure(found == ":1", found)
+        })
+        .await;
+        client.until_within("DBSIZE", 40_000..=40_000).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_eventual_replica_postpones_a_date_that_arrives_after_its_old_deadline() {
+    let Some(mut redis) = start_ahead(3).await else { return };
+    let mut client = redis.select(0, "1").await;
+    client.expect(&[("SADD s old", ":1")]).await;
+    redis.select(2, "1").await.until_within("SCARD s", 1..=1).await;
+    redis.cluster.kill_all(&[2]);
+    let passes_at = now() + 15;
+    client.expect(&[(&*format!("EXPIREAT s {}", passes_at + 2 * 3600), ":1")]).await;
+    // These come between the date and its move.
+    set_many(&mut client, 20_000, *DATE).await;
+    set_clocks_back(&redis);
+    await_time(passes_at).await;
+    client.expect(&[("SET expires v PX 1", "+OK")]).await;
+    redis.cluster.launch(2);
+    await_listener(&redis, 2).await;
+
+    let mut returned = redis.select(2, "1").await;
+    returned.until_within("EXISTS 0", 1..=1).await;
+    returned.expect(&[("SADD s new", ":1"), ("SCARD s", ":2")]).await;
+    client.until_within("SCARD s", 2..=2).await;
 }

@@ -14,7 +14,7 @@ use rdb_types::{Epoch, GlobalKey, Record, Shift, Timestamp};
 
 impl EventualApplier<'_> {
     /// Handles a row of the index of dates, and returns whether it is gone. The rules for `timestamp` are those of
-    /// [`EventualApplier::accept`]. A date that [is due](crate::dates::Due) has passed only if this replica has expired it.
+    /// [`EventualApplier::accept`]. A date that [is due](crate::dates::Due) counts as not passed, whatever the time.
     ///
     /// # Errors
     /// A read failed or returned corrupt data.
@@ -24,7 +24,7 @@ impl EventualApplier<'_> {
         (lead, is_due): (Option<Shift>, bool),
         (epoch, timestamp): (Epoch, Timestamp),
     ) -> Result<bool, StorageError> {
-        let Some((global, ..)) = layout::parse_date(row) else { return Ok(false) };
+        let Some((global, _, at_ms)) = layout::parse_date(row) else { return Ok(false) };
         // A sync may have delivered a field, but not yet its header. A date that is due cannot wait, and the source moves such a field.
         let Some(state) =
             self.state(global.namespace()).filter(|it| is_due || it.partial.is_empty())
@@ -33,8 +33,8 @@ impl EventualApplier<'_> {
         };
         let mut moment = Moment::new(state, epoch, timestamp, 0);
         if is_due {
-            moment.time = Timestamp::ZERO.at_unix_ms_or_later(state.expired_through_ms);
-            moment.ttl_start_ms = state.expired_through_ms;
+            moment.ttl_start_ms = state.expired_through_ms.min(at_ms.saturating_sub(1));
+            moment.time = Timestamp::ZERO.at_unix_ms_or_later(moment.ttl_start_ms);
         }
         let is_listed =
             |it: &Record| layout::date_row(self.region, &global, it).as_ref() == Some(row);

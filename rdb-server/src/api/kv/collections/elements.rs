@@ -43,7 +43,7 @@ pub(in crate::api) fn read(
         if let Element::Field { name, expires_at_ms, .. } = element {
             *expires_at_ms = snapshot
                 .row(key, &member_subkey(HASH_FIELD, name))?
-                .map_or(0, |row| row.expires_at_ms);
+                .map_or(0, |row| row.deadline().postponed(snapshot.clock_lead()).at_ms);
         }
     }
     Ok((elements.into_iter().map(to_message).collect(), next))

@@ -228,7 +228,12 @@ impl Job {
 
     /// Whether it treats records as expired by this store's clock.
     pub(super) fn depends_on_time(&self) -> bool {
-        matches!(self, Job::Maintain { .. }) || self.written_to().is_some()
+        matches!(self, Job::Maintain { .. } | Job::Seal { .. }) || self.written_to().is_some()
+    }
+
+    /// Whether it brings writes of other stores to an open namespace.
+    pub(super) fn is_merge(&self) -> bool {
+        matches!(self, Job::Push { .. } | Job::SyncedRange { .. })
     }
 
     /// The versions that these client writes must be ordered after.

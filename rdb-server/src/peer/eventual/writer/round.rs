@@ -199,7 +199,6 @@ impl Round<'_, '_> {
         let relaxed = self.shared.core.policies.of(namespace).durability == Durability::Relaxed;
         let retention_ms = self.retention_ms();
         let ttl_start_ms = self.shared.core.clock.ttl_start_ms();
-        self.applier.clock_lead = self.shared.core.clock.lead();
         let (mut results, bounds) =
             (Vec::with_capacity(ops.len()), self.shared.core.cell.bounds(namespace));
         let unreplicated = served.and_then(|_| self.shared.unreplicated_error(namespace));
