@@ -391,11 +391,9 @@ impl<'a> EventualApplier<'a> {
                 index(row, global.as_bytes());
             }
         }
-        if let Some(new) = &new
-            && new.date_lead.is_some_and(|lead| lead.0 < self.clock_lead.0)
-            && old.as_ref().is_none_or(|old| old.deadline() != new.deadline())
-        {
-            self.stale_dates.extend(rows::date_row(region, &global, new).map(|it| (namespace, it)));
+        let deadline = new.as_ref().map(Record::deadline).unwrap_or_default();
+        if old.as_ref().is_none_or(|old| old.deadline() != deadline) {
+            self.note_date(&global, deadline);
         }
         if let Some(old) = &old {
             self.batch.note_replaced(Family::Data, old.size_bytes(key));

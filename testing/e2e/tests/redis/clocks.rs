@@ -408,21 +408,30 @@ async fn neither_a_read_nor_a_switch_overtakes_the_moves_of_eventual_dates() {
 async fn an_eventual_replica_postpones_a_date_that_arrives_after_its_old_deadline() {
     let Some(mut redis) = start_ahead(3).await else { return };
     let mut client = redis.select(0, "1").await;
-    client.expect(&[("SADD s old", ":1")]).await;
-    redis.select(2, "1").await.until_within("SCARD s", 1..=1).await;
+    client.expect(&[("SADD early old", ":1"), ("SADD late old", ":1")]).await;
+    redis.select(2, "1").await.until_within("EXISTS early late", 2..=2).await;
     redis.cluster.kill_all(&[2]);
     let passes_at = now() + 15;
-    client.expect(&[(&*format!("EXPIREAT s {}", passes_at + 2 * 3600), ":1")]).await;
-    // These come between the date and its move.
+    for key in ["early", "late"] {
+        client.expect(&[(&*format!("EXPIREAT {key} {}", passes_at + 2 * 3600), ":1")]).await;
+    }
+    // These come between the dates and their moves.
     set_many(&mut client, 20_000, *DATE).await;
     set_clocks_back(&redis);
     await_time(passes_at).await;
     client.expect(&[("SET expires v PX 1", "+OK")]).await;
+
+    // One set gets a member before its date arrives, and both get one afterwards.
+    [0, 1].into_iter().for_each(|store| redis.cluster.pause(store));
     redis.cluster.launch(2);
     await_listener(&redis, 2).await;
-
     let mut returned = redis.select(2, "1").await;
+    returned.expect(&[("SADD early first", ":1")]).await;
+    [0, 1].into_iter().for_each(|store| redis.cluster.resume(store));
     returned.until_within("EXISTS 0", 1..=1).await;
-    returned.expect(&[("SADD s new", ":1"), ("SCARD s", ":2")]).await;
-    client.until_within("SCARD s", 2..=2).await;
+    returned.expect(&[("SADD early new", ":1"), ("SADD late new", ":1")]).await;
+    for client in [&mut returned, &mut client] {
+        client.until_within("SCARD early", 3..=3).await;
+        client.until_within("SCARD late", 2..=2).await;
+    }
 }

@@ -2,6 +2,7 @@
 
 use super::EventualApplier;
 use super::accepting::{Moment, entry};
+use super::sweeps::is_provisional;
 use crate::txn::Failure;
 use crate::{layout, notices};
 use bytes::Bytes;
@@ -10,9 +11,28 @@ use rdb_proto::raft::origin_entry::Element;
 use rdb_storage::{Family, StorageError};
 use rdb_types::collection::{Kind, parse_row_key};
 use rdb_types::merge::WriteId;
-use rdb_types::{Epoch, GlobalKey, Record, Shift, Timestamp};
+use rdb_types::{Deadline, Epoch, GlobalKey, Record, Shift, Timestamp};
 
 impl EventualApplier<'_> {
+    /// Reports a date that has just taken effect, if its clock lead is too small.
+    pub(super) fn note_date(&mut self, global: &GlobalKey, deadline: Deadline) {
+        if deadline.date_lead.is_some_and(|lead| lead.0 < self.clock_lead.0) {
+            let row =
+                layout::date_row(self.region, global, &Record::default().with_deadline(deadline));
+            self.stale_dates.extend(row.map(|row| (global.namespace(), row)));
+        }
+    }
+
+    /// A record with its date. A collection does not show one that has passed before its newest element was added.
+    fn dated_record(&self, global: &GlobalKey) -> Result<Option<Record>, StorageError> {
+        let Some(record) = self.record(global)? else { return Ok(None) };
+        if !record.kind.is_collection() || record.expires_at_ms != 0 {
+            return Ok(Some(record));
+        }
+        let state = self.merge_state_of(global.namespace(), Some(&record))?;
+        Ok(is_provisional(&state).then(|| record.with_deadline(state.expiry().1)))
+    }
+
     /// Handles a row of the index of dates, and returns whether it is gone. The rules for `timestamp` are those of
     /// [`EventualApplier::accept`]. A date that [is due](crate::dates::Due) counts as not passed, whatever the time.
     ///
@@ -38,7 +58,9 @@ impl EventualApplier<'_> {
         }
         let is_listed =
             |it: &Record| layout::date_row(self.region, &global, it).as_ref() == Some(row);
-        if let Some(record) = self.record(&global)?.filter(is_listed).filter(|it| moment.sees(it)) {
+        if let Some(record) =
+            self.dated_record(&global)?.filter(is_listed).filter(|it| moment.sees(it))
+        {
             let Some(lead) = lead.filter(|lead| record.date_lead != Some(*lead)) else {
                 return Ok(false);
             };
@@ -69,7 +91,11 @@ impl EventualApplier<'_> {
         self.check_prefix(namespace, moment)?;
         let write =
             WriteId { timestamp: moment.timestamp, sequence: self.next_sequence(namespace) };
-        let mut state = self.state_to_update(namespace, current.as_ref(), moment)?;
+        // An update would hide for good what the date has hidden provisionally.
+        let mut state = self.merge_state_of(namespace, current.as_ref())?;
+        if field.is_some() || !is_provisional(&state) {
+            state = self.state_to_update(namespace, current.as_ref(), moment)?;
+        }
         let mut elements = Vec::new();
         if let Some((_, subkey)) = field {
             let mut element = self.merge_state_of(namespace, Some(record))?;

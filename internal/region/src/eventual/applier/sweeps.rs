@@ -40,7 +40,7 @@ pub fn expired_collections(
 }
 
 /// Whether some elements are hidden only by a deadline that a later write may still change.
-fn is_provisional(state: &MergeState) -> bool {
+pub(super) fn is_provisional(state: &MergeState) -> bool {
     state.visible_above() > state.hidden_through()
 }
 
@@ -105,6 +105,7 @@ impl EventualApplier<'_> {
             (false, true) => {
                 self.batch.put(Family::Expiry, row(), Bytes::new());
                 self.add_unswept(global.namespace(), MANY_ROWS);
+                self.note_date(global, new.expiry().1);
             }
             (true, false) => self.batch.delete(Family::Expiry, row()),
             _ => {}
