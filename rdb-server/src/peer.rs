@@ -12,10 +12,10 @@ pub mod desired_state;
 mod disk_space;
 pub mod eventual;
 pub mod fair_queue;
-mod fences;
 pub(crate) mod leadership;
 mod members;
 mod monitor;
+mod order;
 mod quarantine;
 pub mod quorum;
 pub mod reads;
@@ -58,7 +58,7 @@ use rdb_raft::{
 use rdb_region::eventual::tail::TailBudget;
 use rdb_region::machine::SummaryCell;
 use rdb_region::row_index::RowIndexes;
-use rdb_request::{admission, claims};
+use rdb_request::admission;
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::disk_health::DiskHealth;
 use rdb_runtime::disk_space::DiskLevels;
@@ -166,7 +166,6 @@ pub struct Peer {
     inbound: Inbound,
     queue: StrongQueue,
     held_writes: admission::AdmissionLimiter,
-    fences: claims::Claims,
     reads: ReadBarrier,
     bounded_reads: Arc<reads::BoundedReadCounts>,
     eventual: Eventual,
@@ -297,7 +296,6 @@ impl Peer {
                 &context.queue_budgets.writes,
             ),
             clock: context.clock.clone(),
-            fences: eventual.fences().clone(),
             reads,
             bounded_reads: context.bounded_reads.clone(),
             eventual,

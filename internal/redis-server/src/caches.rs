@@ -85,10 +85,10 @@ impl Redis {
         &self,
         request: &ShareCaches,
     ) -> FuturesUnordered<BoxFuture<'static, Option<CacheEntries>>> {
-        self.store
+        self.control
             .other_stores()
             .into_iter()
-            .map(|it| self.store.share_caches(it, request.clone(), TIMEOUT))
+            .map(|it| self.control.share_caches(it, request.clone(), TIMEOUT))
             .collect()
     }
 
@@ -137,7 +137,7 @@ impl Redis {
     pub async fn copy_scripts(self: Arc<Self>) {
         let (mut copied, started) = (BTreeSet::new(), Instant::now());
         loop {
-            let stores = self.store.other_stores().into_iter().filter(|it| !copied.contains(it));
+            let stores = self.control.other_stores().into_iter().filter(|it| !copied.contains(it));
             let done = futures::future::join_all(stores.map(|it| self.copy_scripts_of(it))).await;
             copied.extend(done.into_iter().flatten());
             sleep((started.elapsed() / 20).clamp(COPY_PAUSES[0], COPY_PAUSES[1])).await;
@@ -149,7 +149,7 @@ impl Redis {
         let mut scripts_after = Some(String::new());
         while scripts_after.is_some() {
             let request = ShareCaches { scripts_after, ..Default::default() };
-            scripts_after = self.adopt(self.store.share_caches(store, request, TIMEOUT).await?);
+            scripts_after = self.adopt(self.control.share_caches(store, request, TIMEOUT).await?);
         }
         Some(store)
     }
@@ -169,11 +169,11 @@ impl Redis {
             shards: shards.encode(),
         });
         let (entries, mut others) =
-            (CacheEntries { scripts: Vec::new(), cursor }, self.store.other_stores());
+            (CacheEntries { scripts: Vec::new(), cursor }, self.control.other_stores());
         others.sort_by_key(|store| *store < self.store_id);
         for store in others.into_iter().take(CURSOR_COPIES) {
             let request = ShareCaches { add: Some(entries.clone()), ..Default::default() };
-            self.tasks.spawn(self.store.share_caches(store, request, TIMEOUT));
+            self.tasks.spawn(self.control.share_caches(store, request, TIMEOUT));
         }
         self.adopt(entries);
     }

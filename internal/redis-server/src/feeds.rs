@@ -74,7 +74,7 @@ impl Feed {
 impl Redis {
     /// Acts on a change to the keyspace notifications or the functions of a namespace.
     pub async fn sync_settings(self: &Arc<Self>, deadline: Instant) -> Result<(), Error> {
-        self.store.refresh_metadata(deadline).await?;
+        self.control.refresh_metadata(deadline).await?;
         self.await_notifications(deadline).await;
         Ok(())
     }
@@ -155,7 +155,7 @@ impl Redis {
                     Some(open) => open,
                     none => {
                         feed.lock().set_running(false);
-                        none.insert(self.store.follow(&namespace, token.clone()).await?)
+                        none.insert(self.control.follow(&namespace, token.clone()).await?)
                     }
                 };
                 timeout(SILENCE, watch.next()).await.ok().flatten().ok_or_else(timed_out)?
@@ -209,7 +209,7 @@ impl Redis {
             if checked.elapsed() > SILENCE / 2 {
                 checked = Instant::now();
                 // A store that is cut off would not notice.
-                if self.store.refresh_metadata(checked + SILENCE).await.is_err() {
+                if self.control.refresh_metadata(checked + SILENCE).await.is_err() {
                     return true;
                 }
             }

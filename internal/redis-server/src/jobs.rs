@@ -6,16 +6,16 @@
 //!
 //! | Module | Runs on | Purpose |
 //! |---|---|---|
+//! | [`owner`], [`plain`] | any store | the one queue and task of a shard; the writes in it that are no jobs |
 //! | [`job`], [`storage`], [`client`], [`errors`] | any store | evaluates a job; its view of the store; its caller; its errors |
 //! | [`local`] | the client's store | runs a job by itself: reads, and writes that cannot travel |
-//! | [`holds`] | the client's store, and the leader | protects such a job after conflicts |
-//! | [`remote`] | the client's store, and a replica | does the same for a store that has no replica |
+//! | [`remote`] | the client's store, and a replica | does the same on another store, for one without a replica or after a conflict |
 //! | [`groups`] | the client's store | the rules of a sharded namespace |
 //! | [`load`] | the client's store | the job behind `flaredb import` |
 //! | [`usage`] | the client's store | classifies jobs for the dry run of a switch |
-//! | [`forward`], [`outbox`] | the client's store | sends jobs to the leader until their outcome is known |
+//! | [`forward`], [`sending`] | the client's store | sends jobs to the leader until their outcome is known |
 //! | [`blocked`] | the client's store | blocked clients |
-//! | [`executor`], [`work`], [`batch`], [`evaluation`], [`limits`], [`overlap`] | the leader, or the client's store | queues jobs, and runs them in batches |
+//! | [`executor`], [`work`], [`batch`], [`evaluation`], [`limits`], [`overlap`] | the leader, or the client's store | accepts jobs, and runs them in batches |
 //! | [`layers`] | the leader | shows a batch the writes of the commits in flight |
 //! | [`messages`] | the leader | sends published messages in commit order |
 //! | [`turns`], [`queues`] | the leader | wakes blocked clients in order |
@@ -36,17 +36,18 @@ mod evaluation;
 mod executor;
 mod forward;
 mod groups;
-mod holds;
 mod job;
 mod layers;
 mod limits;
 mod load;
 mod local;
 mod messages;
-mod outbox;
 mod overlap;
+mod owner;
+mod plain;
 mod queues;
 mod remote;
+mod sending;
 mod storage;
 mod turns;
 mod usage;
@@ -57,6 +58,7 @@ pub(crate) use errors::is_contended;
 pub(crate) use job::{Done, Job, Watched, is_blocking};
 pub use load::kind_of;
 pub(crate) use overlap::{MAX_BATCHES, PAUSE, spacing};
+pub(crate) use plain::GROUP_WRITES;
 pub use storage::{from_abort, to_abort};
 
 use crate::Redis;
@@ -64,24 +66,27 @@ use crate::store::Pending;
 use futures::FutureExt;
 use rdb_proto::raft::{self, RunJobs, RunJobsReply, SyncWaiters, peer_request, peer_response};
 use rdb_redis::script_cache::Scripts;
+use rdb_request::admission::AdmissionLimiter;
 use rdb_request::locate::{is_cross_group, is_moved, other_shard};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::{Mode, StoreId};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// The most scripts and large transactions that run concurrently, outside batches.
 const THREADS: usize = 8;
+/// The most jobs that are queued or running.
+const MAX_JOBS: usize = 1 << 16;
 
 /// The state of all jobs and blocked clients on a store.
 pub(super) struct Jobs {
-    locks: local::KeyLocks,
-    holds: holds::Holds,
-    outbox: outbox::Outbox,
+    owners: owner::Owners,
     blocked: blocked::BlockedClients,
-    executor: executor::Executor,
+    /// Limits the jobs that are queued or running.
+    limiter: AdmissionLimiter,
     turns: turns::Turns,
     commit_order: messages::CommitOrder,
     /// The scripts of jobs that came without a connection to this store.
@@ -91,18 +96,19 @@ pub(super) struct Jobs {
     /// Limits the jobs on blocking threads.
     threads: Semaphore,
     /// The commits of batches that did not wait for an earlier one.
-    pub(crate) commits_ahead: std::sync::atomic::AtomicU64,
+    pub(crate) commits_ahead: AtomicU64,
+    /// The evaluations of jobs whose commit failed, because something that they had read had changed.
+    pub(crate) repeated: AtomicU64,
 }
 
 impl Default for Jobs {
     fn default() -> Jobs {
         Jobs {
             commits_ahead: Default::default(),
-            locks: Default::default(),
-            holds: Default::default(),
-            outbox: Default::default(),
+            repeated: Default::default(),
+            owners: Default::default(),
             blocked: Default::default(),
-            executor: Default::default(),
+            limiter: AdmissionLimiter::new(MAX_JOBS),
             turns: Default::default(),
             commit_order: Default::default(),
             scripts: Default::default(),

@@ -99,7 +99,8 @@ impl Keyspace<'_> {
             let keys;
             (keys, next) = self.page(&Bytes::new(), from, FLUSH_BATCH).await?;
             let deletes = keys.into_iter().map(|(key, _)| Write::Delete(key)).collect();
-            let results = store.write_all(&self.renewed_context(), self.namespace, deletes).await;
+            let results =
+                store.write_all(self.namespace, vec![(self.renewed_context(), deletes)]).await;
             // A delete that may still be applied matters more to the client than one that was rejected.
             let errors = results.into_iter().filter_map(Result::err);
             errors.min_by_key(|error| !error.is_unknown()).map_or(Ok(()), Err)?;

@@ -1,4 +1,4 @@
-//! The Redis server of a store. It reaches data and other replicas only through [`store::Store`].
+//! The Redis server of a store. It reaches data and other replicas only through the traits in [`store`].
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -44,7 +44,7 @@ use rdb_runtime::error::Error;
 use rdb_runtime::tasks::Tasks;
 use rdb_types::StoreId;
 use std::sync::Arc;
-use store::Store;
+use store::{Control, Store};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -52,6 +52,7 @@ use tokio_util::sync::CancellationToken;
 pub struct Redis {
     store_id: StoreId,
     store: Arc<dyn Store>,
+    control: Arc<dyn Control>,
     access: Arc<dyn Authorize>,
     tasks: Tasks,
     buffers: Arc<ClientBuffers>,
@@ -77,7 +78,7 @@ impl Redis {
     /// Creates the server. [`serve`] gives it a port.
     pub fn new(
         store_id: StoreId,
-        store: Arc<dyn Store>,
+        store: Arc<impl Store + Control + 'static>,
         access: Arc<dyn Authorize>,
         tasks: Tasks,
         buffers: Arc<ClientBuffers>,
@@ -87,6 +88,7 @@ impl Redis {
         let jobs = jobs::Jobs::default();
         Arc::new(Redis {
             store_id,
+            control: store.clone(),
             store,
             access,
             tasks,
@@ -122,6 +124,11 @@ impl Redis {
         self.store.admit_now(context, &Demand::of(operation))?;
         self.store.audit(context, &operation.into(), None);
         Ok(())
+    }
+
+    /// Wall time in Unix milliseconds.
+    fn unix_ms(&self) -> i64 {
+        self.store.clock_lead().back().signed(self.store.cluster_ms())
     }
 
     /// The deadline of a command that starts now.

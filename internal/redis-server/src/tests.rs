@@ -2,6 +2,7 @@
 
 mod ahead;
 mod map;
+mod owner;
 mod store;
 
 use super::*;

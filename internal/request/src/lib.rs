@@ -8,16 +8,16 @@
 //! | [`mod@write`], [`positions`] | a write before it is checked, and after it is accepted |
 //! | [`shard`], [`locate`], [`retry`] | where a request goes, and when it goes again |
 //! | [`admission`], [`client_buffers`], [`read_budget`] | limits on queues, memory and time on a worker |
-//! | [`claims`] | locks that keep optimistic transactions from conflicting |
+//! | [`order`] | the order of a replica's writes, which keeps Redis jobs from conflicting |
 
 pub mod access;
 pub mod admission;
 pub mod admitted;
-pub mod claims;
 pub mod client_buffers;
 pub mod context;
 pub mod locate;
 pub mod operation;
+pub mod order;
 pub mod passwords;
 pub mod positions;
 pub mod read_budget;

@@ -3,12 +3,11 @@
 //! Each operation is admitted by the [gate](super::gate), validated ([`validate`]), passed to the router and counted in the
 //! request metrics. A single-key operation runs as a [`group`] of one, so it shares its code with
 //! the [`batch`] stream and with [`txn`]. [`retrying`] and [`snapshot`] serve clients that cannot retry safely, and
-//! [`combining`] batches their writes across connections.
+//! [`plain`] applies the writes of several such clients at once.
 
 mod batch;
 mod caches;
 pub(super) mod collections;
-mod combining;
 mod evictor;
 mod expiring;
 mod folders;
@@ -17,6 +16,7 @@ mod held;
 mod inspect;
 mod jobs;
 mod large;
+mod plain;
 mod quota;
 mod retrying;
 mod snapshot;
@@ -24,7 +24,6 @@ mod txn;
 mod validate;
 
 pub(super) use collections::export_page;
-pub(super) use combining::Combiner;
 pub(crate) use folders::FolderRequest;
 pub(super) use quota::Quotas;
 
@@ -82,7 +81,6 @@ pub struct KeyService {
     quotas: Quotas,
     caches: caches::Caches,
     expiring: expiring::Counts,
-    combiner: Combiner,
     /// The counter in the request ids that this store makes. It starts at a random number.
     next_request: AtomicU64,
     defers_eagerly: std::sync::atomic::AtomicBool,
@@ -110,7 +108,6 @@ impl KeyService {
             quotas: Quotas::default(),
             caches: Default::default(),
             expiring: Default::default(),
-            combiner: Combiner::default(),
             defers_eagerly: false.into(),
             next_request: AtomicU64::new(rand::random()),
         })

@@ -39,15 +39,15 @@ use rdb_proto::slowlog::SlowRequest;
 use rdb_redis::glob::Glob;
 use rdb_redis_server::Reservation;
 use rdb_redis_server::store::{
-    Admission, Copies, Environment, Keys, Operations, Pending, Replica, Settings, Snapshot, Store,
-    Watch, WrittenRanges,
+    Admission, Control, Copies, Environment, Keys, Operations, Pending, Replica, Settings,
+    Snapshot, Store, Watch, WrittenRanges,
 };
 use rdb_region::change::Removals;
 use rdb_region::expiring::Expiring;
 use rdb_request::admitted::{Admitted, Demand};
-use rdb_request::claims::{Claim, Scope};
 use rdb_request::context::{MAX_TIMEOUT, RequestContext};
 use rdb_request::operation::{Call, Operation};
+use rdb_request::order::{Role, Scope, Ticket};
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
 use rdb_runtime::error::{Error, Outcome};
@@ -129,6 +129,8 @@ impl RedisStore {
 
 impl Store for RedisStore {}
 
+impl Control for RedisStore {}
+
 impl Environment for RedisStore {
     fn settings(&self) -> Settings {
         let config = self.config.load();
@@ -163,10 +165,6 @@ impl Environment for RedisStore {
         Some(tables.cluster.as_ref()?.databases.as_ref().map_or(0, |it| it.revision))
     }
 
-    fn zone(&self) -> String {
-        self.regions.zone()
-    }
-
     fn cluster_ms(&self) -> i64 {
         i64::try_from(self.router.cluster_ms()).unwrap_or(i64::MAX)
     }
@@ -177,10 +175,6 @@ impl Environment for RedisStore {
 
     fn new_request_id(&self) -> Bytes {
         self.keys.new_request_id()
-    }
-
-    fn removals(&self) -> &Removals {
-        &self.regions.context().removals
     }
 
     fn is_leaving(&self) -> bool {
@@ -253,11 +247,10 @@ impl Keys for RedisStore {
 
     fn write_all<'a>(
         &'a self,
-        context: &'a RequestContext,
         namespace: &'a str,
-        writes: Vec<Write>,
+        requests: Vec<(RequestContext, Vec<Write>)>,
     ) -> BoxFuture<'a, Vec<Result<TxnResult, Error>>> {
-        Box::pin(self.keys.write_all(context, namespace, writes))
+        Box::pin(self.keys.write_all(namespace, requests))
     }
 
     fn list_keys<'a>(
@@ -288,25 +281,6 @@ impl Keys for RedisStore {
         Box::pin(self.keys.clear_large(context, namespace, shards))
     }
 
-    fn visible_size<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        namespace: &'a str,
-        shards: ShardSet,
-    ) -> BoxFuture<'a, Option<[u64; 2]>> {
-        Box::pin(self.keys.visible_size(context, namespace, shards))
-    }
-
-    fn expiring_keys<'a>(
-        &'a self,
-        namespace: &'a str,
-        shards: ShardSet,
-    ) -> BoxFuture<'a, Expiring> {
-        Box::pin(
-            async move { self.keys.expiring_keys(namespace, shards).await.unwrap_or_default() },
-        )
-    }
-
     fn mark<'a>(
         &'a self,
         context: &'a RequestContext,
@@ -314,14 +288,6 @@ impl Keys for RedisStore {
         keys: &'a [Bytes],
     ) -> Pending<'a, Vec<Option<Mark>>> {
         Box::pin(self.keys.mark(context, namespace, keys))
-    }
-
-    fn check_namespace<'a>(
-        &'a self,
-        context: &'a RequestContext,
-        namespace: &'a str,
-    ) -> Pending<'a, ()> {
-        Box::pin(self.keys.check_namespace(context, namespace))
     }
 }
 
@@ -368,18 +334,20 @@ impl Replica for RedisStore {
         Box::pin(self.keys.commit_jobs(context, shard, write, jobs, epoch_and_id))
     }
 
-    fn flush_writes<'a>(
+    fn advance_time<'a>(
         &'a self,
         shard: &'a ShardRef,
         key: &'a Bytes,
-        is_strong: bool,
         deadline: Instant,
     ) -> BoxFuture<'a, ()> {
-        Box::pin(self.keys.flush_writes(shard, key, is_strong, deadline))
+        Box::pin(self.keys.advance_time(shard, key, deadline))
     }
 
-    fn fence(&self, shard: &ShardRef, id: u32, keys: Scope) -> Result<Claim, Error> {
-        Ok(self.job_region(shard)?.fence(id, keys))
+    fn take_ticket(&self, shard: &ShardRef, role: Role, scope: Scope) -> Ticket {
+        let tables = self.namespaces.tables();
+        let replica =
+            shard.row(&tables).and_then(|row| Some((self.regions.of_namespace(row)?, row.id)));
+        replica.map(|(region, id)| region.order().enter(id, role, scope)).unwrap_or_default()
     }
 
     fn watch(&self, shard: &ShardRef) -> Box<dyn Watch> {
@@ -388,6 +356,41 @@ impl Replica for RedisStore {
 }
 
 impl Operations for RedisStore {
+    fn zone(&self) -> String {
+        self.regions.zone()
+    }
+
+    fn removals(&self) -> &Removals {
+        &self.regions.context().removals
+    }
+
+    fn visible_size<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+        shards: ShardSet,
+    ) -> BoxFuture<'a, Option<[u64; 2]>> {
+        Box::pin(self.keys.visible_size(context, namespace, shards))
+    }
+
+    fn expiring_keys<'a>(
+        &'a self,
+        namespace: &'a str,
+        shards: ShardSet,
+    ) -> BoxFuture<'a, Expiring> {
+        Box::pin(
+            async move { self.keys.expiring_keys(namespace, shards).await.unwrap_or_default() },
+        )
+    }
+
+    fn check_namespace<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        namespace: &'a str,
+    ) -> Pending<'a, ()> {
+        Box::pin(self.keys.check_namespace(context, namespace))
+    }
+
     fn check_quota(&self, change: SetQuota) -> Result<(), Error> {
         self.namespaces.tables().check_quota(&change.into())
     }

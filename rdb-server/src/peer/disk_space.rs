@@ -27,12 +27,12 @@ impl Peer {
     /// Handles strong writes, local or forwarded. The leader rejects those that add data if no quorum has disk space.
     pub(super) async fn write_strong(
         &self,
-        ops: Vec<WriteOp>,
+        mut ops: Vec<WriteOp>,
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
         self.wake();
-        self.pass_fences(&ops, deadline).await;
+        let _ticket = self.take_ticket(&mut ops, deadline).await;
         let Some(no_space) = self.no_space_in_region() else {
             let write = pin!(self.write_deduplicated(ops, forwarded, deadline));
             return self.unless_interrupted(Reason::OutcomeUnknown, write).await;
@@ -49,12 +49,12 @@ impl Peer {
     /// local disk is full.
     pub(crate) async fn write_eventual(
         &self,
-        ops: Vec<WriteOp>,
+        mut ops: Vec<WriteOp>,
         deadline: Instant,
     ) -> Result<Vec<WriteResult>, Error> {
         self.wake();
         self.eventual.await_sweep(&ops, deadline).await;
-        self.pass_fences(&ops, deadline).await;
+        let _ticket = self.take_ticket(&mut ops, deadline).await;
         let (disk, me, region) = (&self.disk_levels, self.me, self.id());
         let is_too_large = |op: &WriteOp| !disk.fits_write(op);
         let (write_filter, admitted) = match disk.local() {

@@ -18,12 +18,12 @@
 //!   message from another store.
 
 mod anti_entropy;
-mod fenced_pushes;
 mod lag;
 mod link;
 mod maintenance;
 mod others;
 mod past_responses;
+mod pushes;
 mod reporting;
 mod requests;
 mod sealing;
@@ -48,6 +48,7 @@ use rdb_region::machine::SummaryCell;
 use rdb_region::meta::MetaState;
 use rdb_region::state::NamespaceState;
 use rdb_request::admission::{AdmissionLimiter, QueueBudgets};
+use rdb_request::order::WriteOrder;
 use rdb_runtime::clock::StoreClock;
 use rdb_runtime::disk_space::DiskLevels;
 use rdb_runtime::error::{Ending, Error, Outcome};
@@ -201,7 +202,8 @@ struct Shared {
     /// Limits pushes from other stores, separately from client writes. The sender's window is no bound: a push that
     /// times out and is resent is still queued here.
     push_limiter: AdmissionLimiter,
-    pushes: fenced_pushes::FencedPushes,
+    waiting_pushes: pushes::WaitingPushes,
+    order: WriteOrder,
     /// When a leader that prepares a seal last asked about each namespace.
     seal_asked_at: Mutex<BTreeMap<NamespaceId, Instant>>,
     /// Allows one range comparison at a time for each other replica.
@@ -283,7 +285,8 @@ impl Eventual {
             sender,
             write_limiter,
             push_limiter,
-            pushes: Default::default(),
+            waiting_pushes: Default::default(),
+            order: WriteOrder::default(),
             seal_asked_at: Mutex::default(),
             compare_limiters: Mutex::default(),
             syncing: Mutex::default(),
@@ -330,9 +333,9 @@ impl Eventual {
         }
     }
 
-    /// The fences of Redis jobs, which pushes wait for.
-    pub(super) fn fences(&self) -> &rdb_request::claims::Claims {
-        &self.0.pushes.fences
+    /// The order of the replica's writes, in both modes.
+    pub(super) fn order(&self) -> &WriteOrder {
+        &self.0.order
     }
 
     /// Lets the sweep catch up while a leader prepares a seal, which a busy writer of large collections would otherwise block.

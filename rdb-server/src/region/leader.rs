@@ -1,4 +1,4 @@
-//! Supports work that runs at a region's leader: reaching it, fencing keys, and following which keys change.
+//! Supports work that runs at a region's leader: reaching it, ordering its writes, and following which keys change.
 
 use super::Region;
 use crate::peer::quorum::Route;
@@ -8,7 +8,7 @@ use rdb_proto::raft::{NamespaceRow, peer_request, peer_response};
 use rdb_raft::transport::{Lane, SharedTransport, TransportError};
 use rdb_region::history::Begin;
 use rdb_region::history::ring::{Cursor, Keys};
-use rdb_request::claims::{Claim, Scope};
+use rdb_request::order::WriteOrder;
 use rdb_request::retry::no_answer;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_runtime::watch;
@@ -101,9 +101,8 @@ impl Region {
         no_answer()
     }
 
-    /// See [`crate::peer::Peer::fence`].
-    pub(crate) fn fence(&self, namespace: u32, keys: Scope) -> Claim {
-        self.peer.fence(namespace, keys)
+    pub(crate) fn order(&self) -> &WriteOrder {
+        self.peer.order()
     }
 
     /// Returns a receiver that is notified after this replica has applied entries.

@@ -52,6 +52,8 @@ fn request_ids(request: &Request) -> Vec<&Bytes> {
 struct Shape {
     writes: bool,
     needs_leader: bool,
+    /// Any replica can run it, but only the leader of a strong namespace orders it among all other writes.
+    prefers_leader: bool,
     /// Any replica of a strong namespace serves it equally well.
     is_local: bool,
     is_bulk: bool,
@@ -70,7 +72,9 @@ impl Shape {
             }
             Request::Writes(_) | Request::EventualJobs(_) | Request::RestoreConflicts(_) => write,
             // The sender gives an id to a job that may write.
-            Request::LocalJob(local) if local.job.iter().any(|job| !job.id.is_empty()) => write,
+            Request::LocalJob(local) if local.job.iter().any(|job| !job.id.is_empty()) => {
+                Shape { prefers_leader: true, ..write }
+            }
             Request::Reads(all) => {
                 Shape { is_local: all.reads.iter().all(|it| is_stale(&it.read)), ..read }
             }
@@ -173,6 +177,7 @@ impl Router {
         let may_stay = || !is_strong && search.may_offer(region, current);
         let preferred = match self.regions.serving(row) {
             Ok(_) if affinity.state.lock().is_staying() && may_stay() => Some(current),
+            Ok(own) if is_strong && shape.prefers_leader => own.leader().or(Some(self.me)),
             Ok(_) => Some(self.me),
             Err(_) if (is_strong && shape.is_local) || corrupt == Some(current) => None,
             Err(_) => Some(current),

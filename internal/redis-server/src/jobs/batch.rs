@@ -1,8 +1,8 @@
 //! Runs jobs in order on one snapshot and one set of changes, and commits them together.
 //!
-//! The first attempt needs no read barrier, because the commit compares everything that was read. After a conflict, the
-//! batch fences those keys against other writes and starts over. In an eventual namespace, the writes that other stores
-//! push are among those.
+//! A batch first waits for the [earlier writes](rdb_request::order) of the keys that its jobs name, so it does not conflict.
+//! Only an expiry, an eviction, a new leader, or a write of a key that a script finds as it runs makes it start over.
+//! The commit compares everything that was read, so the first attempt needs no read barrier.
 //!
 //! The first attempt also reads the [layers](super::layers) of the commits in flight. If it depends on one and fails, its
 //! jobs return to the queue.
@@ -18,8 +18,8 @@ use super::client::Host;
 use super::errors::{has_switched, panicked, too_contended, too_late};
 use super::evaluation::{Evaluation, Verdict};
 use super::job::Job;
-use super::layers::{Layer, LayerSlot, Layers};
-use super::limits::JOB_TIME;
+use super::layers::{LayerSlot, Layers};
+use super::limits::{JOB_TIME, first_delay, protection};
 use super::work::{Queued, failed, moved};
 use crate::Redis;
 use crate::reservation::Reservation;
@@ -29,8 +29,8 @@ use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_redis::changes::Changes;
 use rdb_request::admitted::Demand;
-use rdb_request::claims::Claim;
 use rdb_request::context::RequestContext;
+use rdb_request::order::{Role, Scope, Ticket};
 use rdb_request::read_budget::try_within_budget;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
@@ -77,17 +77,21 @@ pub(super) struct Batch {
     /// The jobs that return to the queue, in order.
     unreached: Vec<Queued>,
     /// Taken by the first attempt: the layers of other batches, and the place for its own.
-    among: Option<(Vec<Arc<Layer>>, LayerSlot)>,
-    /// Held by a job that runs alone.
-    claim: Option<Claim>,
-    fence: Option<Claim>,
-    /// Held from the start of a commit until its messages are sent.
-    turn: Option<tokio::sync::OwnedMutexGuard<()>>,
+    among: Option<(Vec<LayerSlot>, LayerSlot)>,
+    /// Whether it is one job that runs beside the owner.
+    is_alone: bool,
+    /// `None` until the next attempt, after a conflict or a wait for memory.
+    ticket: Option<Ticket>,
+    /// What the last attempt that had a conflict has read.
+    last_read: Scope,
     reservation: Arc<Reservation>,
     conflicts: u32,
+    /// The length of the last attempt, without the wait for its ticket.
     last_attempt: Duration,
+    /// See [`super::limits::is_starving`].
     is_starving: bool,
     needs_barrier: bool,
+    /// Whether it has made the region expire an overdue key, which it does once.
     has_advanced_time: bool,
     /// The mode and epoch of the current attempt's snapshot.
     mode: Mode,
@@ -95,10 +99,10 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn new(redis: &Arc<Redis>, jobs: Vec<Queued>, claim: Option<Claim>) -> Batch {
-        // These depend on more than a commit compares: an error, the request id table, or the history of a missing key.
-        let needs_barrier = claim.is_some()
-            || jobs.iter().any(|it| it.work.is_resent || !it.work.job.watched.is_empty());
+    fn new(redis: &Arc<Redis>, jobs: Vec<Queued>) -> Batch {
+        // These depend on more than a commit compares: the request id table, or the history of a missing key.
+        let needs_barrier =
+            jobs.iter().any(|it| it.work.is_resent || !it.work.job.watched.is_empty());
         // An eventual namespace has no barrier to save, except while it is being sealed.
         let needs_barrier = needs_barrier || jobs.iter().any(|it| it.work.mode == Mode::Eventual);
         Batch {
@@ -106,9 +110,9 @@ impl Batch {
             jobs,
             unreached: Vec::new(),
             among: None,
-            claim,
-            fence: None,
-            turn: None,
+            is_alone: false,
+            ticket: None,
+            last_read: Scope::default(),
             reservation: Arc::new(Reservation::open(&redis.buffers)),
             conflicts: 0,
             last_attempt: Duration::ZERO,
@@ -120,9 +124,20 @@ impl Batch {
         }
     }
 
-    /// Lets the batch read the layers of others, and offer its own.
-    pub(super) fn among(self, layers: Vec<Arc<Layer>>, slot: LayerSlot) -> Batch {
-        Batch { among: Some((layers, slot)), ..self }
+    /// A batch of the owner. It reads the layers of others, and offers its own in `slot`.
+    pub(super) fn among(
+        redis: &Arc<Redis>,
+        jobs: Vec<Queued>,
+        layers: Vec<LayerSlot>,
+        slot: LayerSlot,
+    ) -> Batch {
+        Batch { among: Some((layers, slot)), ..Batch::new(redis, jobs) }
+    }
+
+    /// One job whose ticket is due. It needs a barrier because no commit would confirm its error.
+    pub(super) fn alone(redis: &Arc<Redis>, job: Queued, ticket: Ticket) -> Batch {
+        let batch = Batch::new(redis, vec![job]);
+        Batch { is_alone: true, ticket: Some(ticket), needs_barrier: true, ..batch }
     }
 
     /// Answers the jobs, except for those that it returns.
@@ -138,12 +153,46 @@ impl Batch {
                 return self.unreached;
             };
             let last = last.clone();
-            if let Err(error) = self.attempt(&last.shard, last.deadline).await {
+            let attempt = async {
+                self.await_ticket(&last.shard, last.deadline).await?;
+                let began = Instant::now();
+                let result = self.attempt(&last.shard, last.deadline).await;
+                self.last_attempt = began.elapsed();
+                result
+            };
+            if let Err(error) = attempt.await {
                 let answer = self.answer_to(error);
                 self.jobs.drain(..).for_each(|queued| queued.answer(answer.clone()));
             }
-            self.last_attempt = now.elapsed();
         }
+    }
+
+    /// Takes a ticket unless it has one, and waits for the earlier writes of its keys.
+    async fn await_ticket(&mut self, shard: &ShardRef, deadline: Instant) -> Result<(), Error> {
+        if self.ticket.is_some() {
+            return Ok(());
+        }
+        let (store, mut scope) = (&self.redis.store, self.last_read.clone());
+        scope.keys.extend(self.jobs.iter().flat_map(|it| it.work.job.used_keys()));
+        let round_trip = store.commit_round_trip(shard).unwrap_or_default();
+        scope.max_delay = match self.conflicts {
+            _ if self.is_starving => deadline.saturating_duration_since(Instant::now()),
+            0 => first_delay(round_trip),
+            _ => protection(self.last_attempt),
+        };
+        let role = if self.is_alone { Role::Alone } else { Role::Batch };
+        let ticket = store.take_ticket(shard, role, scope);
+        if !ticket.is_due() {
+            self.enter(Phase::Queue);
+            if !self.is_alone {
+                ticket.pass(deadline).await;
+            } else if !ticket.wait(self.redis.last_start(deadline)).await {
+                return Err(too_contended());
+            }
+            self.enter(Phase::Other);
+        }
+        self.ticket = Some(ticket);
+        Ok(())
     }
 
     /// An error that one job may have caused, such as an exceeded quota, is not given to all.
@@ -154,7 +203,7 @@ impl Batch {
             moved(Placement::Local, 0)
         } else if error.is_transient()
             || rdb_request::locate::is_out_of_range(&error)
-            || self.claim.is_some()
+            || self.is_alone
         {
             failed(&error.outcome(Outcome::NotApplied))
         } else {
@@ -165,6 +214,9 @@ impl Batch {
     /// Leaves the jobs that must run again.
     async fn attempt(&mut self, shard: &ShardRef, deadline: Instant) -> Result<(), Error> {
         let redis = self.redis.clone();
+        // A layer that has ended is in the snapshot, where a later write may have changed its keys.
+        let (slots, slot) = self.among.take().unzip();
+        let layers = Vec::from_iter(slots.iter().flatten().filter_map(|it| it.lock().clone()));
         let snapshot = redis.store.leader_snapshot(shard, self.needs_barrier, deadline).await?;
         if !snapshot.exists() {
             self.jobs.drain(..).for_each(|queued| queued.answer(moved(Placement::Local, 0)));
@@ -176,8 +228,7 @@ impl Batch {
         let misplaced = self.jobs.extract_if(.., |queued| queued.work.mode != mode);
         misplaced.for_each(|queued| queued.answer(failed(&has_switched())));
         self.enter(Phase::Execution);
-        let (layers, slot) = self.among.take().filter(|_| is_strong).unzip();
-        let layers = Layers::new(layers.unwrap_or_default(), self.epoch);
+        let (layers, slot) = (Layers::new(layers, self.epoch), slot.filter(|_| is_strong));
         let overlap =
             Overlap { layers, slot, has_default_ttl: snapshot.default_ttl_ms().is_some() };
         let evaluated = self.evaluate(snapshot, overlap.layers.clone(), deadline).await;
@@ -197,7 +248,7 @@ impl Batch {
                 }
                 Verdict::Failed(error) => {
                     self.jobs.push(queued);
-                    drop(changes);
+                    drop((changes, self.ticket.take()));
                     return self.reservation.recover(error, redis.last_start(deadline)).await;
                 }
             }
@@ -215,14 +266,13 @@ impl Batch {
         {
             self.has_advanced_time = true;
             // If this fails, the key expires a little later.
-            redis.store.flush_writes(shard, key, true, deadline).await;
+            redis.store.advance_time(shard, key, deadline).await;
             return Ok(());
         }
+        // It is held until the messages are sent.
         let turn = timeout_at(deadline, redis.jobs.commit_order.turn(shard, &results));
-        self.turn = turn.await.map_err(|_| too_late())?;
-        let is_valid = self.validate(shard, (changes, overlap), &mut results, deadline).await;
-        let _turn = self.turn.take();
-        if is_valid? {
+        let _turn = turn.await.map_err(|_| too_late())?;
+        if self.validate(shard, (changes, overlap), &mut results, deadline).await? {
             redis.send_in_order(shard, &mut results);
             for (queued, result) in self.jobs.drain(..).zip(results) {
                 queued.answer(Answer::Result(result));
@@ -242,7 +292,7 @@ impl Batch {
         layers: Arc<Layers>,
         deadline: Instant,
     ) -> Result<(Vec<Verdict>, Changes), Error> {
-        let is_alone = self.claim.is_some();
+        let is_alone = self.is_alone;
         let _permit = match is_alone {
             true => {
                 let permit = timeout_at(deadline, self.redis.jobs.threads.acquire());

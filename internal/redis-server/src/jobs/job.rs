@@ -143,6 +143,15 @@ impl Job {
         named.flat_map(|keys| keys.into_owned()).collect()
     }
 
+    /// The keys that it names or watches, with any repeats.
+    pub(super) fn used_keys(&self) -> Vec<Bytes> {
+        let mut keys = Vec::from_iter(self.watched.keys().cloned());
+        self.commands
+            .iter()
+            .for_each(|(command, args)| keys.extend_from_slice(&command.keys_of(args)));
+        keys
+    }
+
     /// Runs the job after those that made `changes`. After an error, the caller must roll them back.
     pub(super) fn evaluate(&self, setting: Setting, changes: &mut Changes) -> Result<Done, Error> {
         let may_stray = |(command, _): &(&Command, Args)| command.finds_keys_as_it_runs();

@@ -32,20 +32,25 @@ pub(super) const LARGE_JOB_TIMEOUTS: u32 = 6;
 /// After this many conflicts, the jobs of a batch run alone, so that only the contended ones keep failing.
 pub(super) const BATCH_CONFLICTS: u32 = 4;
 
-/// The longest that a batch holds back a write after its first conflict, because unrelated writes that travel with it wait too.
-const FENCE_DELAY: Duration = Duration::from_millis(250);
+/// The longest that the first attempt of a job delays a write of its keys.
+const FIRST_DELAY: Duration = Duration::from_millis(250);
 
-/// A job with more keys than this is [starving](is_starving) once a fence has not helped.
+/// A job with more keys than this is [starving](is_starving) once its ticket has not helped.
 const MANY_KEYS: usize = 1024;
 
-/// Whether a job that runs alone needs a fence for as long as it takes, and must not conflict with the expiry of its keys.
+/// Whether a job that runs alone must delay other writes for as long as it takes, and must not conflict with the expiry of its keys.
 pub(super) fn is_starving(conflicts: u32, keys: usize) -> bool {
     conflicts >= 2 && keys > MANY_KEYS
 }
 
-/// How long to protect a job whose attempt has taken this long.
+/// How long writes wait for a job whose attempt is likely to take this long.
 pub(super) fn protection(attempt: Duration) -> Duration {
-    4 * attempt + FENCE_DELAY
+    4 * attempt + FIRST_DELAY
+}
+
+/// Like [`protection`], before any conflict. The simulator shrinks it, so that conflicts stay common there.
+pub(super) fn first_delay(round_trip: Duration) -> Duration {
+    Duration::from_millis(threshold(protection(round_trip).as_millis() as usize) as u64)
 }
 
 /// The number of leading items within both limits, and at least one if there is any.

@@ -1,15 +1,15 @@
 //! Runs a job on this store's replica: on a snapshot, then as a commit that fails if anything it read has changed.
 //!
-//! Jobs that write the same keys queue on this store, so they conflict only with other stores and with direct writes.
+//! A job that may write has a [ticket](rdb_request::order) during each attempt. On a follower that orders it only among this
+//! store's writes, so after a conflict it [moves to the leader](super::remote).
 //!
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
 use super::client::Client;
 use super::errors::{commit_succeeded, is_outdated, panicked, too_contended};
-use super::holds::Hold;
 use super::job::{self, Done, Job, Setting};
-use super::limits::{JOB_TIME, protection};
-use super::storage::{Form, JobBudget, commit_of};
+use super::limits::protection;
+use super::storage::{Form, JobBudget, commit_of, read_by};
 use crate::Redis;
 use crate::store::Snapshot;
 use bytes::Bytes;
@@ -20,22 +20,20 @@ use rdb_redis::changes::Changes;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_request::admitted::Demand;
+use rdb_request::order::{Role, Scope, Ticket};
 use rdb_request::read_budget::evaluate_within_budget;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
 use rdb_runtime::tasks::threshold;
-use rdb_types::{Mode, Reason};
+use rdb_types::Reason;
 use std::borrow::Cow;
-use std::collections::BTreeSet;
-use std::hash::BuildHasher;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 
-const LOCKS: usize = 4096;
 /// The backoff after a conflict is random, up to this duration per conflict so far.
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
 /// A job with more arguments than this runs on a blocking thread.
@@ -46,38 +44,6 @@ const INLINE_PATTERN_BYTES: usize = 16;
 const INLINE_PAYLOAD_BYTES: usize = 1 << 10;
 /// How long after its deadline a read may still wait for other clients to take their replies.
 const MAX_READ_WAIT: Duration = Duration::from_secs(60);
-
-/// Locks by key hash. They only avoid conflicts; correctness does not depend on them.
-pub(super) struct KeyLocks(Vec<Mutex<()>>);
-
-impl Default for KeyLocks {
-    fn default() -> KeyLocks {
-        KeyLocks((0..LOCKS).map(|_| Mutex::new(())).collect())
-    }
-}
-
-impl KeyLocks {
-    async fn lock(&self, shard: &ShardRef, job: &Job) -> Vec<MutexGuard<'_, ()>> {
-        // A write that reads nothing cannot conflict.
-        let is_blind = |name, args: &Args| {
-            matches!(name, "mset" | "setex" | "psetex") || (name == "set" && args.len() == 3)
-        };
-        let updates = job
-            .commands
-            .iter()
-            .filter(|(command, args)| command.writes && !is_blind(command.name, args));
-        let keys = updates.flat_map(|(command, args)| command.keys_of(args).into_owned());
-        // A fixed hash keeps simulations repeatable.
-        let hasher = std::hash::BuildHasherDefault::<std::hash::DefaultHasher>::default();
-        let in_order: BTreeSet<usize> =
-            keys.map(|key| hasher.hash_one((shard, key)) as usize % LOCKS).collect();
-        let mut guards = Vec::with_capacity(in_order.len());
-        for at in in_order {
-            guards.push(self.0[at].lock().await);
-        }
-        guards
-    }
-}
 
 impl Job {
     /// Whether it can be slow without reading much.
@@ -107,15 +73,22 @@ impl Redis {
         let (mut context, mut deadline) = (Cow::Borrowed(context), self.deadline_of(client));
         let read_limit = deadline + MAX_READ_WAIT;
         self.fetch_cursors(job, shard.name()).await;
-        let _guards = timeout_at(deadline, self.jobs.locks.lock(shard, job))
-            .during(Phase::Queue)
-            .await
-            .map_err(|_| too_contended())?;
         let (mut has_advanced_time, mut conflicts) = (false, 0);
         let mut rejection: Option<Error> = None;
-        let mut hold: Option<Hold> = None;
-        let mut last_attempt = Duration::ZERO;
+        let (mut last_attempt, mut last_read) = (Duration::ZERO, Scope::default());
         loop {
+            let ticket = match job.may_write() {
+                true => {
+                    Box::pin(self.await_ticket(
+                        shard,
+                        job,
+                        last_read.clone(),
+                        (last_attempt, deadline),
+                    ))
+                    .await?
+                }
+                false => Ticket::default(),
+            };
             let began = Instant::now();
             let snapshot = self.store.snapshot(&context, shard, rejection.is_some()).await;
             // The command's own error has the remedy.
@@ -159,7 +132,7 @@ impl Redis {
                     continue;
                 }
                 Err(error) if !job.is_optional => {
-                    drop(snapshot);
+                    drop((snapshot, ticket));
                     Box::pin(reservation.recover(error, self.last_start(deadline))).await?;
                     continue;
                 }
@@ -192,13 +165,9 @@ impl Redis {
             }
             let epoch = snapshot.epoch();
             self.pin_fields(&mut changes, is_strong, conflicts, last_attempt);
-            let needs_hold = conflicts > 0 || began.elapsed() > JOB_TIME;
-            let read_keys =
-                Vec::from_iter(changes.reads.keys().take_while(|_| needs_hold).cloned());
+            let read = read_by(&changes);
             let write = commit_of(changes, Form::of(&*snapshot), Vec::new());
-            // Only the commit of a job passes the fence of its hold.
-            let held_as = hold.as_ref().filter(|_| snapshot.exists()).map(|it| &it.id);
-            let id = sent_as.as_ref().filter(|_| is_strong || request_id.is_some()).or(held_as);
+            let id = sent_as.as_ref().filter(|_| is_strong || request_id.is_some());
             drop(snapshot);
             // After a mode switch, the write gets `MODE_CHANGED`.
             let committed = match id {
@@ -223,19 +192,39 @@ impl Redis {
             if was_outdated && Instant::now() < self.last_start(deadline) {
                 continue;
             }
-            (conflicts, last_attempt) = (conflicts + 1, began.elapsed());
+            drop(ticket);
+            self.jobs.repeated.fetch_add(1, Relaxed);
+            (conflicts, last_attempt, last_read) = (conflicts + 1, began.elapsed(), read);
             let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());
-            if job.is_optional || Instant::now() + pause >= self.last_start(deadline) {
+            if job.is_optional
+                || Instant::now() + pause >= self.last_start(deadline)
+                || self.may_move_to_leader(client)
+            {
                 return Err(too_contended());
             }
-            drop(hold.take());
             sleep(pause).during(Phase::Retry).await;
-            if !read_keys.is_empty() {
-                let mode = if is_strong { Mode::Strong } else { Mode::Eventual };
-                let held = self.hold((shard, mode), read_keys, protection(last_attempt), deadline);
-                hold = Some(Box::pin(held).during(Phase::Queue).await);
-            }
         }
+    }
+
+    /// Waits for the earlier writes of a job's keys, and of those that its last attempt has read.
+    async fn await_ticket(
+        &self,
+        shard: &ShardRef,
+        job: &Job,
+        mut scope: Scope,
+        (last_attempt, deadline): (Duration, Instant),
+    ) -> Result<Ticket, Error> {
+        scope.keys.extend(job.used_keys());
+        scope.max_delay = protection(last_attempt);
+        let ticket = self.store.take_ticket(shard, Role::Alone, scope);
+        ticket.wait(self.last_start(deadline)).await.then_some(ticket).ok_or_else(too_contended)
+    }
+
+    /// Whether another store orders the shard's writes, and a job that has had a conflict may be sent there.
+    pub(super) fn may_move_to_leader(&self, client: &Client) -> bool {
+        !client.context.is_forwarded
+            && !self.store.is_eventual(&client.shard)
+            && self.store.check_leader(&client.shard).is_err()
     }
 
     async fn evaluate(

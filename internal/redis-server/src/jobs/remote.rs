@@ -1,4 +1,4 @@
-//! Runs a job by itself, as [`super::local`] does, on whichever store has a replica of its namespace.
+//! Runs a job by itself, as [`super::local`] does, on another store: one that has a replica, or after a conflict the leader.
 //!
 //! The job travels with its caller's grants and its scripts. Admission, the rate quota, metrics and the audit log stay
 //! on the client's store.
@@ -6,6 +6,7 @@
 //! Invariant: a job that may write is sent again only if it was certainly not applied.
 
 use super::client::Client;
+use super::errors::is_contended;
 use super::forward::ANSWER_GRACE;
 use super::job::{Done, Job};
 use super::load;
@@ -79,8 +80,15 @@ impl Redis {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         let here = || self.run_here(client, job, sent_as.clone());
-        if let Some(result) = try_here(self.store.map(), &client.shard, &here).await {
-            return result;
+        let has_time = || Instant::now() < self.last_start(self.deadline_of(client));
+        match try_here(self.store.map(), &client.shard, &here).await {
+            Some(Err(error))
+                if is_contended(&error)
+                    && !job.is_optional
+                    && has_time()
+                    && self.may_move_to_leader(client) => {}
+            Some(result) => return result,
+            None => {}
         }
         let started = Instant::now();
         match Box::pin(self.run_remotely(client, job, sent_as.clone())).await {

@@ -14,10 +14,12 @@ use rdb_redis::changes::{Changes, Message, Read, Rows};
 use rdb_redis::pubsub;
 use rdb_redis::reply::Abort;
 use rdb_redis::storage::{Budget, Value};
+use rdb_request::order::Scope;
 use rdb_request::read_budget::ReadBudget;
 use rdb_request::write::Write;
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks::in_place;
+use rdb_storage::KeyRange;
 use rdb_types::Expiry;
 use rdb_types::collection::{Kind, is_index};
 use rdb_types::keyspace::key_id;
@@ -71,6 +73,12 @@ impl Budget for JobBudget<'_> {
     fn demand(&self, bytes: usize) -> Abort {
         to_abort(self.0.demand(bytes))
     }
+}
+
+/// The keys and prefixes that were read.
+pub(super) fn read_by(changes: &Changes) -> Scope {
+    let ranges = changes.prefixes.iter().map(|it| KeyRange::prefix(it)).collect();
+    Scope { ranges, ..Scope::of(changes.reads.keys().cloned()) }
 }
 
 /// The conditions under which every read would give the same result.

@@ -4,6 +4,7 @@
 //! Invariant: a namespace's changes are followed from before its keys are read, so no write falls between the two.
 
 use super::job::Done;
+use super::owner::Item;
 use super::queues::{Found, Queues, WaiterId};
 use super::work::Queued;
 use crate::Redis;
@@ -66,7 +67,7 @@ impl Redis {
             new.insert(Driven { queues: Queues::default(), changed, offered })
         });
         let result = change(driven);
-        driven.queues.released.drain(..).for_each(|queued| self.enqueue(queued));
+        driven.queues.released.drain(..).for_each(|queued| self.enqueue(shard, Item::Job(queued)));
         if let Some(driven) = new.filter(|it| !it.queues.is_idle()) {
             let driver = self.clone().drive_turns(shard.clone(), driven.changed.clone());
             self.tasks.spawn(driver);

@@ -154,7 +154,7 @@ impl Session {
     }
 
     async fn users(&self) -> Outcome<impl Iterator<Item = User> + use<>> {
-        Ok(self.shared.redis.store.list_users(&self.context()).await?.into_iter().map(User::of))
+        Ok(self.shared.redis.control.list_users(&self.context()).await?.into_iter().map(User::of))
     }
 
     async fn user(&self, name: &[u8]) -> Outcome<Option<User>> {
@@ -168,7 +168,7 @@ impl Session {
         let is_default = caller.as_ref().is_none_or(|it| it == DEFAULT_USER);
         // A password that nothing has checked must not pass for a login.
         let secret_hash = caller.and(self.credentials.secret_hash);
-        let rows = redis.store.change_users(&context, change).await?;
+        let rows = redis.control.change_users(&context, change).await?;
         let default = rows.iter().find(|it| is_default && it.name == DEFAULT_USER && !it.revoked);
         if let Some(TokenRow { name, created_at_ms, .. }) = default {
             let login = Login { name: name.clone(), created_at_ms: *created_at_ms };

@@ -28,7 +28,7 @@ impl Session {
         let mut total = [0, 0];
         for namespace in databases::known(redis).into_values() {
             let size = redis
-                .store
+                .control
                 .visible_size(&context, &namespace, rdb_types::ShardSet::ALL)
                 .await
                 .unwrap_or_default();
@@ -62,17 +62,17 @@ impl Session {
         };
         redis.admit_audited(&context, Operation::ShutDown)?;
         if has("save") {
-            while redis.store.saves().running_since.is_some() {
+            while redis.control.saves().running_since.is_some() {
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
             }
-            let saved = redis.store.save(&context, databases::all(redis).await?, Save::Now).await;
+            let saved = redis.control.save(&context, databases::all(redis).await?, Save::Now).await;
             if let Some(error) = saved.err().filter(|_| !has("force")) {
                 return err(format_args!("Errors trying to SHUTDOWN: {}", error.message));
             }
         }
         // The client may copy the file as soon as the connection ends. The last save logs any error.
-        if !has("save") && !has("nosave") && !redis.store.save_rules().0.is_empty() {
-            let _ = redis.store.save(&context, Default::default(), Save::BeforeExit).await;
+        if !has("save") && !has("nosave") && !redis.control.save_rules().0.is_empty() {
+            let _ = redis.control.save(&context, Default::default(), Save::BeforeExit).await;
         }
         // The last save adds the writes that other clients have made since.
         if has("save") || has("nosave") {

@@ -33,14 +33,14 @@ impl Session {
     pub(super) async fn save(&self, name: &str, args: &[Bytes]) -> Outcome {
         let redis = &self.shared.redis;
         let how = match (name, &args[1..]) {
-            ("lastsave", _) => return Ok(redis.store.saves().last_at.into()),
+            ("lastsave", _) => return Ok(redis.control.saves().last_at.into()),
             ("save", _) => Save::Now,
             (_, []) => Save::InBackground,
             (_, [option]) if word(option) == "schedule" => Save::Scheduled,
             _ => syntax_error()?,
         };
         let has_started =
-            redis.store.save(&self.context(), databases::all(redis).await?, how).await?;
+            redis.control.save(&self.context(), databases::all(redis).await?, how).await?;
         let state = if has_started { "started" } else { "scheduled" };
         Ok(if how == Save::Now {
             Reply::ok()
@@ -87,7 +87,7 @@ impl Session {
         // A Redis Cluster has one database, and would not load a file with more.
         databases.retain(|number, _| *number == 0 || self.shared.kind != Port::Cluster);
         let Download { file, on_end } =
-            redis.store.dump(&context, databases, self.replication.only_functions).await?;
+            redis.control.dump(&context, databases, self.replication.only_functions).await?;
         let size = file
             .metadata()
             .or_else(|error| err(format_args!("cannot read the RDB file: {error}")))?

@@ -141,11 +141,11 @@ impl Session {
                     Some(_) => return err("CLIENT PAUSE mode must be WRITE or ALL"),
                 };
                 let pause = PauseClients { timeout_ms, only_writes, ends: false };
-                self.shared.redis.store.pause_clients(&self.context(), pause).await?;
+                self.shared.redis.control.pause_clients(&self.context(), pause).await?;
             }
             ("unpause", []) => {
                 let resume = PauseClients { ends: true, ..PauseClients::default() };
-                self.shared.redis.store.pause_clients(&self.context(), resume).await?;
+                self.shared.redis.control.pause_clients(&self.context(), resume).await?;
             }
             ("no-evict" | "no-touch", [_]) => {}
             _ => return Ok(unknown_subcommand(args)?),
@@ -167,7 +167,7 @@ impl Session {
 
     async fn list_clients(&self, args: &[Bytes]) -> Outcome {
         let filters = filters::parse(args, self.id, false)?;
-        let lines = self.shared.redis.store.list_clients(&self.context(), filters).await?;
+        let lines = self.shared.redis.control.list_clients(&self.context(), filters).await?;
         Ok(Reply::Verbatim(lines.into_iter().map(|line| line + "\n").collect()))
     }
 
@@ -176,7 +176,7 @@ impl Session {
         let mut filters = filters::parse(args, self.id, skips_caller)?;
         let kills_caller = passes(&self.listing.line(), &filters);
         filters.extend(kills_caller.then(|| filters::other_than(self.id)));
-        let others = self.shared.redis.store.kill_clients(&self.context(), filters).await?;
+        let others = self.shared.redis.control.kill_clients(&self.context(), filters).await?;
         self.is_closing |= kills_caller;
         Ok(others + u64::from(kills_caller))
     }

@@ -108,13 +108,13 @@ async fn values(session: &Session) -> Outcome<BTreeMap<&'static str, String>> {
         ("protected-mode", if config.is_protected { "yes" } else { "no" }.to_owned()),
         ("proto-max-bulk-len", config.max_value_bytes.to_string()),
         ("requirepass", if session.needs_no_password() { "" } else { HIDDEN }.to_owned()),
-        ("save", redis.store.save_rules().to_string()),
+        ("save", redis.control.save_rules().to_string()),
         ("slowlog-log-slower-than", slower_than),
         ("slowlog-max-len", config.slow_requests.to_string()),
         ("timeout", config.idle_timeout.as_secs().to_string()),
     ]);
     if redis.access.may_monitor(&session.context()) {
-        values.extend(redis.store.directives());
+        values.extend(redis.control.directives());
     }
     Ok(values)
 }
@@ -189,7 +189,7 @@ async fn set_keyspace_events(session: &Session, classes: Classes) -> Outcome<()>
         let present = redis.store.namespace(&ShardRef::whole(namespace));
         match present.map(|it| it.keyspace_events).unwrap_or_default() == classes {
             true => Ok(()),
-            false => redis.store.set_keyspace_events(&session.context(), namespace, &text).await,
+            false => redis.control.set_keyspace_events(&session.context(), namespace, &text).await,
         }
     };
     set(&session.namespace).await?;
@@ -215,7 +215,7 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
     };
     if pairs.iter().any(of_database) {
         redis.store.admit(&context, Demand::command(&session.namespace)).await?;
-        redis.store.refresh_metadata(redis.default_deadline()).await?;
+        redis.control.refresh_metadata(redis.default_deadline()).await?;
     }
     let (present, mut changes, mut seen) = (values(session).await?, Changes::default(), Vec::new());
     for [given, value] in pairs {
@@ -251,10 +251,10 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
     let quota = (quota != SetQuota::default())
         .then(|| SetQuota { namespace: session.namespace.clone(), ..quota });
     if let Some(quota) = &quota {
-        redis.store.check_quota(quota.clone())?;
+        redis.control.check_quota(quota.clone())?;
     }
     if !of_store.is_empty() || !needless.is_empty() {
-        redis.store.configure(&context, of_store.clone()).await?;
+        redis.control.configure(&context, of_store.clone()).await?;
         redis.needless.lock().extend(needless);
         redis.clients.wake_all();
     }
@@ -264,7 +264,7 @@ async fn set(session: &mut Session, settings: &[Bytes]) -> Outcome {
         }
     }
     if let Some(quota) = quota {
-        redis.store.set_quota(&context, quota).await?;
+        redis.control.set_quota(&context, quota).await?;
     }
     if let Some(classes) = events {
         set_keyspace_events(session, classes).await?;

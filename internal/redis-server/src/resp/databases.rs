@@ -156,7 +156,7 @@ impl Session {
             None if database.is_empty() => return err("value is not an integer or out of range"),
             None => {
                 let name = String::from_utf8_lossy(database).into_owned();
-                redis.store.check_namespace(&self.context(), &name).await?;
+                redis.control.check_namespace(&self.context(), &name).await?;
                 let mapped = known(redis).into_iter().find(|(_, it)| *it == name);
                 (mapped.map_or(0, |(number, _)| number.into()), name)
             }

@@ -1,6 +1,6 @@
 //! Runs the commands that are a single API operation, and batches neighbours in a pipeline.
 //!
-//! They read no snapshot and never conflict, so a hot counter needs no retries. The API combines the writes with those of
+//! They read no snapshot and never conflict, so a hot counter needs no retries. The shard's owner groups the writes with those of
 //! other connections.
 //!
 //! Invariant: a batch holds only reads or only writes, and its replies equal those of [`super::atomic`].
@@ -8,7 +8,7 @@
 use super::atomic;
 use super::failure::{Failure, Outcome};
 use super::session::Session;
-use crate::jobs::Job;
+use crate::jobs::{GROUP_WRITES, Job};
 use crate::store::UNREAD;
 use rdb_proto::kv::{TxnOp, TxnRequest, TxnResult};
 use rdb_redis::Now;
@@ -21,7 +21,6 @@ use rdb_runtime::error::Error;
 use rdb_types::Expiry;
 use std::collections::VecDeque;
 
-const MAX_WRITES: usize = 512;
 const MAX_READS: usize = 32;
 
 type ToReply = fn(&TxnResult) -> Reply;
@@ -34,13 +33,14 @@ pub(super) async fn run(session: &mut Session, commands: &mut VecDeque<Args>) ->
         return get_all(session, commands, reads).await;
     }
     let now_ms = redis.store.cluster_ms();
-    let writes = commands.iter().take(MAX_WRITES).map_while(|args| write_of(args, now_ms));
+    let writes = commands.iter().take(GROUP_WRITES).map_while(|args| write_of(args, now_ms));
     let (writes, to_replies): (Vec<Write>, Vec<ToReply>) = writes.unzip();
     if writes.is_empty() {
         return Vec::new();
     }
     let count = writes.len();
-    let results = redis.store.write_all(&session.context(), &session.namespace, writes).await;
+    let results =
+        redis.write_plain(session.context(), (&session.namespace, &commands[0][1]), writes).await;
     session.require_latest();
     for (args, result) in commands.drain(..count).zip(&results) {
         if result.as_ref().err().is_none_or(Error::is_unknown) {

@@ -61,14 +61,14 @@ impl Redis {
         let deadline =
             self.store.admit(&client.context, Demand::command(namespace)).await?.policy.deadline;
         let (mut libraries, mut scripts, mut bytes) =
-            (self.store.libraries(namespace), BTreeMap::new(), 0);
+            (self.control.libraries(namespace), BTreeMap::new(), 0);
         if job
             .commands
             .iter()
             .any(|(it, args)| it.is_fcall() && find(&libraries, &args[1]).is_none())
         {
-            self.store.refresh_metadata(deadline).await.map_err(Error::without_outcome)?;
-            libraries = self.store.libraries(namespace);
+            self.control.refresh_metadata(deadline).await.map_err(Error::without_outcome)?;
+            libraries = self.control.libraries(namespace);
         }
         let writes = |function: &Function| !function.flags.iter().any(|it| it == "no-writes");
         for (command, args) in job.commands.iter_mut().filter(|it| it.0.is_fcall()) {
@@ -206,11 +206,11 @@ impl Session {
         }
         let (redis, shared) =
             (&self.shared.redis, self.shared.slot_namespace().map(|_| change.clone()));
-        match (redis.store.change_libraries(&self.context(), change).await, shared) {
+        match (redis.control.change_libraries(&self.context(), change).await, shared) {
             // A Cluster client sends the change to every master, and the masters share their libraries.
             (Err(error), Some(change)) if error.reason == Reason::InvalidArgument => {
-                redis.store.refresh_metadata(redis.default_deadline()).await?;
-                if !is_in_effect(&change, &redis.store.libraries(&self.namespace)) {
+                redis.control.refresh_metadata(redis.default_deadline()).await?;
+                if !is_in_effect(&change, &redis.control.libraries(&self.namespace)) {
                     return Err(error.into());
                 }
             }
@@ -245,7 +245,7 @@ impl Session {
     async fn libraries(&self) -> Outcome<Arc<[Library]>> {
         let store = &self.shared.redis.store;
         store.admit(&self.context(), Demand::command(&self.namespace)).await?;
-        Ok(store.libraries(&self.namespace))
+        Ok(self.shared.redis.control.libraries(&self.namespace))
     }
 
     async fn list_functions(&self, options: &[Bytes]) -> Outcome {

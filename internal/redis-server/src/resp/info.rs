@@ -47,7 +47,7 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
         sections.iter_mut().find(|it| it.0 == "Memory" && is_wanted(it.0, args))
     {
         let shards = session.own_shards().await.unwrap_or_default();
-        let used = redis.store.visible_size(context, &session.namespace, shards).await;
+        let used = redis.control.visible_size(context, &session.namespace, shards).await;
         lines.extend(used.map(|[_, bytes]| line("used_memory_dataset", bytes)));
     }
     if redis.access.may_monitor(context) {
@@ -64,8 +64,8 @@ pub(super) async fn run(session: &Session, args: &[Bytes]) -> Reply {
         let is_served = number == 0 || session.shared.slot_namespace().is_none();
         let shards = session.visible_shards().await.ok().filter(|_| is_served)?;
         let [keys, _] =
-            redis.store.visible_size(context, &namespace, shards).await.filter(|it| it[0] > 0)?;
-        let expiring = redis.store.expiring_keys(&namespace, shards).await;
+            redis.control.visible_size(context, &namespace, shards).await.filter(|it| it[0] > 0)?;
+        let expiring = redis.control.expiring_keys(&namespace, shards).await;
         let avg_ttl = (expiring.total_ttl_ms / expiring.keys.max(1) as f64) as u64;
         Some(format!(
             "db{number}:keys={keys},expires={},avg_ttl={avg_ttl}\n",
@@ -108,10 +108,10 @@ pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections
         arch_bits: usize::BITS,
         run_id: &shared.run_id,
         tcp_port: shared.port,
-        server_time_usec: redis.store.unix_ms().saturating_mul(1000),
+        server_time_usec: redis.unix_ms().saturating_mul(1000),
         uptime_in_seconds: uptime,
         uptime_in_days: uptime / 86_400,
-        availability_zone: redis.store.zone(),
+        availability_zone: redis.control.zone(),
     };
     let [trackers, tracked_reads, tracked_keys, tracked_prefixes] = redis.tracking_counts();
     let clients = lines! {
@@ -122,7 +122,7 @@ pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections
         pubsub_clients: redis.hub.stats().subscribers,
     };
     let is_durable = redis.store.settings().is_durable;
-    let saves = redis.store.saves();
+    let saves = redis.control.saves();
     let (took, has_failed) = saves.last_attempt.unzip();
     let seconds = |time: Option<std::time::Duration>| time.map_or(-1, |it| it.as_secs() as i64);
     let persistence = lines! {
@@ -142,7 +142,7 @@ pub(super) fn for_any_caller(shared: &Shared, settings: (u64, &str)) -> Sections
         pubsub_channels: channels,
         pubsub_patterns: patterns,
         pubsubshard_channels: shards,
-        evicted_keys: redis.store.removals().evicted(),
+        evicted_keys: redis.control.removals().evicted(),
         tracking_total_keys: tracked_keys,
         tracking_total_items: tracked_reads,
         tracking_total_prefixes: tracked_prefixes,
@@ -178,10 +178,11 @@ fn for_monitors(shared: &Shared) -> Sections {
         total_net_input_bytes: totals.received_bytes,
         total_net_output_bytes: totals.sent_bytes,
         rejected_connections: shared.permits.refused(),
-        expired_keys: redis.store.removals().expired(),
+        expired_keys: redis.control.removals().expired(),
         keyspace_hits: hits,
         keyspace_misses: misses,
         total_error_replies: errors.iter().map(|(_, count)| count).sum::<u64>(),
+        flaredb_repeated_jobs: redis.jobs.repeated.load(std::sync::atomic::Ordering::Relaxed),
         flaredb_commits_ahead: redis.jobs.commits_ahead.load(std::sync::atomic::Ordering::Relaxed),
     };
     let cpu = host::cpu_seconds().map(|[user, system]| {

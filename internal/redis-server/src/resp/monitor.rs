@@ -59,7 +59,7 @@ impl Session {
 
     /// Sends a command of this connection to the monitors.
     pub(super) fn show(&self, source: impl Display, command: &str) {
-        let (monitors, ms) = (&self.shared.redis.monitors, self.shared.redis.store.unix_ms());
+        let (monitors, ms) = (&self.shared.redis.monitors, self.shared.redis.unix_ms());
         let line = format!(
             "+{}.{:03}000 [{} {source}] {command}\r\n",
             ms / 1000,

@@ -163,7 +163,7 @@ impl Session {
         let flush = async {
             let (store, context) = (&redis.store, self.context());
             let admitted = store.admit_now(&context, &Demand::of(Operation::Connect))?;
-            store.refresh_metadata(admitted.policy.deadline).await?;
+            redis.control.refresh_metadata(admitted.policy.deadline).await?;
             existing.retain(|name| store.namespace(&ShardRef::whole(name)).is_some());
             // None is emptied unless all may be.
             for name in &existing {

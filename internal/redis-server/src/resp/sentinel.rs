@@ -156,7 +156,7 @@ impl Session {
                         "the primary of a zone moves only by itself: stop its store to move it",
                     );
                 }
-                match redis.store.move_primary(&self.context()).await? {
+                match redis.control.move_primary(&self.context()).await? {
                     true => Reply::ok(),
                     false => Reply::Error(
                         "NOGOODSLAVE no other store is as healthy and in as preferred a zone"

@@ -147,7 +147,7 @@ async fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
         (_, None) => "master",
     };
     (session.is_resp3, session.names.client) = (is_resp3, name);
-    let zone = Some(session.shared.redis.store.zone()).filter(|it| !it.is_empty());
+    let zone = Some(session.shared.redis.control.zone()).filter(|it| !it.is_empty());
     let fields = [
         ("server", Reply::text("redis")),
         ("version", Reply::text(info::REDIS_VERSION)),

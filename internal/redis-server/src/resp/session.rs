@@ -316,7 +316,7 @@ impl Session {
         if self.is_paused {
             now = Instant::now();
         }
-        self.is_loading = self.is_loading && self.shared.redis.store.saves().is_loading;
+        self.is_loading = self.is_loading && self.shared.redis.control.saves().is_loading;
         self.screen(commands);
         // A blocked command waits outside this function, so its wait is not timed.
         let (started, mut timeline) =

@@ -22,12 +22,12 @@ const HELP: &[&str] = &[
 
 impl Session {
     pub(super) async fn slow_log(&self, args: &[Bytes]) -> Outcome {
-        let (store, context) = (&self.shared.redis.store, &self.context());
+        let (control, context) = (&self.shared.redis.control, &self.context());
         let count = match (&*word(&args[1]), &args[2..]) {
             ("help", []) => return Ok(help("SLOWLOG", HELP)),
-            ("len", []) => return Ok(store.slow_log(context, false).await?.len().into()),
+            ("len", []) => return Ok(control.slow_log(context, false).await?.len().into()),
             ("reset", []) => {
-                store.slow_log(context, true).await?;
+                control.slow_log(context, true).await?;
                 return Ok(Reply::ok());
             }
             ("get", []) => DEFAULT_COUNT,
@@ -38,7 +38,7 @@ impl Session {
             _ => return Ok(unknown_subcommand(args)?),
         };
         Ok(Reply::Array(
-            store.slow_log(context, false).await?.iter().take(count).map(entry).collect(),
+            control.slow_log(context, false).await?.iter().take(count).map(entry).collect(),
         ))
     }
 }

@@ -76,7 +76,7 @@ impl Stats {
         *self.baseline.lock() = redis.clients.totals();
         self.errors.iter().chain(&self.lookups).for_each(|it| it.store(0, Ordering::Relaxed));
         self.commands.reset();
-        redis.store.removals().reset();
+        redis.control.removals().reset();
     }
 
     /// Counts an error reply, and returns its code.

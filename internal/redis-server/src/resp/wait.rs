@@ -55,7 +55,7 @@ impl Wait {
 
     /// Replies with the numbers so far at the timeout, or once `stop` is cancelled.
     pub(super) async fn run(self, stop: CancellationToken) -> Result<Reply, Error> {
-        let mut counts = self.redis.store.count_copies(&self.context, &self.written).await?;
+        let mut counts = self.redis.control.count_copies(&self.context, &self.written).await?;
         let mut copies = Copies::default();
         let wait = async {
             while let Some((latest, unanswered)) = counts.next().await {

@@ -9,7 +9,7 @@ const COMMIT: Duration = Duration::from_millis(100);
 /// The time between two commands.
 const GAP: Duration = Duration::from_millis(10);
 
-async fn distant() -> Server {
+pub(super) async fn distant() -> Server {
     let server = Server::start().await;
     *server.store.commit_delay.lock() = COMMIT;
     server
@@ -34,7 +34,7 @@ async fn reply(from: &mut (impl AsyncBufRead + Unpin)) -> String {
 
 impl Server {
     /// Sends each command on a connection of its own, one gap after the last. Returns the replies, and the commits that each waited for.
-    async fn staggered(&self, commands: &[&str]) -> (Vec<String>, Vec<u128>) {
+    pub(super) async fn staggered(&self, commands: &[&str]) -> (Vec<String>, Vec<u128>) {
         let run = async |(at, command): (u32, &&str)| {
             sleep(GAP * at).await;
             let (mut stream, sent) = (self.redis.connect(Permits::new(1)), Instant::now());

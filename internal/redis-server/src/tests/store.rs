@@ -19,10 +19,10 @@ use rdb_redis::glob::Glob;
 use rdb_region::meta::auth::Token;
 use rdb_request::access::{Authorize, Principal};
 use rdb_request::admitted::{Admitted, Demand};
-use rdb_request::claims::{Claim, Claims};
 use rdb_request::context::RequestContext;
 use rdb_request::locate::Locate;
 use rdb_request::operation::{Call, Operation};
+use rdb_request::order::{Role, Scope, Ticket, WriteOrder};
 use rdb_request::retry::no_answer;
 use rdb_request::shard::ShardRef;
 use rdb_request::write::Write;
@@ -51,6 +51,9 @@ pub(super) struct MapStore {
     pub(super) loses_all_replies: AtomicBool,
     /// The number of watches that have started without a position.
     pub(super) new_watches: watch::Sender<u32>,
+    /// The number of requests in each call of [`Keys::write_all`].
+    pub(super) groups: Mutex<Vec<usize>>,
+    order: WriteOrder,
     last_id: AtomicU64,
 }
 
@@ -71,6 +74,8 @@ impl MapStore {
 }
 
 impl Store for MapStore {}
+
+impl Control for MapStore {}
 
 impl Environment for MapStore {
     fn settings(&self) -> Settings {
@@ -99,9 +104,6 @@ impl Environment for MapStore {
     fn databases_revision(&self) -> Option<u64> {
         Some(0)
     }
-    fn zone(&self) -> String {
-        String::new()
-    }
     fn clock_lead(&self) -> rdb_types::Shift {
         rdb_types::Shift(0)
     }
@@ -111,9 +113,6 @@ impl Environment for MapStore {
     }
     fn new_request_id(&self) -> Bytes {
         self.last_id.fetch_add(1, Relaxed).to_string().into()
-    }
-    fn removals(&self) -> &rdb_region::change::Removals {
-        unreachable!()
     }
     fn is_leaving(&self) -> bool {
         false
@@ -153,12 +152,19 @@ impl Keys for MapStore {
     }
     fn write_all<'a>(
         &'a self,
-        _: &'a RequestContext,
         _: &'a str,
-        writes: Vec<Write>,
+        requests: Vec<(RequestContext, Vec<Write>)>,
     ) -> BoxFuture<'a, Vec<Result<TxnResult, Error>>> {
+        self.groups.lock().push(requests.len());
+        let writes = Vec::from_iter(requests.into_iter().flat_map(|(_, writes)| writes));
+        let key_of = |write: &Write| match write {
+            Write::Put(key, ..) | Write::Delete(key) => key.clone(),
+            Write::Txn(txn) | Write::Collections(txn, _) => txn.bounds().0,
+        };
+        let ticket = self.order.enter(1, Role::Write, Scope::of(writes.iter().map(key_of)));
         let delay = *self.commit_delay.lock();
         Box::pin(async move {
+            ticket.pass(Instant::now() + self.settings().request_timeout).await;
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
@@ -192,21 +198,6 @@ impl Keys for MapStore {
         unreachable!()
     }
 
-    fn expiring_keys<'a>(
-        &'a self,
-        _: &'a str,
-        _: ShardSet,
-    ) -> BoxFuture<'a, rdb_region::expiring::Expiring> {
-        unreachable!()
-    }
-    fn visible_size<'a>(
-        &'a self,
-        _: &'a RequestContext,
-        _: &'a str,
-        _: ShardSet,
-    ) -> BoxFuture<'a, Option<[u64; 2]>> {
-        unreachable!()
-    }
     fn mark<'a>(
         &'a self,
         _: &'a RequestContext,
@@ -214,9 +205,6 @@ impl Keys for MapStore {
         keys: &'a [Bytes],
     ) -> Pending<'a, Vec<Option<Mark>>> {
         ready(Ok(keys.iter().map(|key| self.map.borrow().mark(key)).collect()))
-    }
-    fn check_namespace<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, ()> {
-        unreachable!()
     }
 }
 
@@ -272,22 +260,11 @@ impl Replica for MapStore {
             Ok(response)
         })
     }
-    fn flush_writes<'a>(
-        &'a self,
-        _: &'a ShardRef,
-        _: &'a Bytes,
-        _: bool,
-        _: Instant,
-    ) -> BoxFuture<'a, ()> {
+    fn advance_time<'a>(&'a self, _: &'a ShardRef, _: &'a Bytes, _: Instant) -> BoxFuture<'a, ()> {
         ready(())
     }
-    fn fence(
-        &self,
-        _: &ShardRef,
-        id: u32,
-        keys: rdb_request::claims::Scope,
-    ) -> Result<Claim, Error> {
-        Ok(Claims::default().add(id, keys, true))
+    fn take_ticket(&self, _: &ShardRef, role: Role, scope: Scope) -> Ticket {
+        self.order.enter(1, role, scope)
     }
     fn watch(&self, _: &ShardRef) -> Box<dyn Watch> {
         Box::new(self.map.subscribe())
@@ -348,6 +325,30 @@ impl Routing for MapStore {
 }
 
 impl Operations for MapStore {
+    fn zone(&self) -> String {
+        String::new()
+    }
+    fn removals(&self) -> &rdb_region::change::Removals {
+        unreachable!()
+    }
+    fn expiring_keys<'a>(
+        &'a self,
+        _: &'a str,
+        _: ShardSet,
+    ) -> BoxFuture<'a, rdb_region::expiring::Expiring> {
+        unreachable!()
+    }
+    fn visible_size<'a>(
+        &'a self,
+        _: &'a RequestContext,
+        _: &'a str,
+        _: ShardSet,
+    ) -> BoxFuture<'a, Option<[u64; 2]>> {
+        unreachable!()
+    }
+    fn check_namespace<'a>(&'a self, _: &'a RequestContext, _: &'a str) -> Pending<'a, ()> {
+        unreachable!()
+    }
     fn check_quota(&self, _: rdb_proto::raft::SetQuota) -> Result<(), Error> {
         unreachable!()
     }

@@ -23,6 +23,14 @@ pub(super) enum OpOutput {
 }
 
 impl OpOutput {
+    /// The position of an eventual write in its origin log.
+    pub(super) fn position(&self) -> Option<OriginPosition> {
+        match self {
+            OpOutput::Written(_, written) => written.applied.position,
+            OpOutput::Read(_) => None,
+        }
+    }
+
     /// Fails for a read of a collection.
     pub(super) fn into_response(self) -> ApiResult<batch_response::Result> {
         match self {
@@ -234,14 +242,6 @@ pub(super) fn write_results(
             });
         ids.into_iter().zip(results).collect()
     }
-}
-
-/// The positions of the eventual writes that were accepted.
-pub(super) fn positions_of(results: &[OpResult]) -> impl Iterator<Item = OriginPosition> {
-    results.iter().filter_map(|(_, result)| match result {
-        Ok(OpOutput::Written(_, written)) => written.applied.position,
-        _ => None,
-    })
 }
 
 fn read_response(found: Found) -> batch_response::Result {

@@ -1,4 +1,4 @@
-//! The writes of the executor of Redis jobs.
+//! The commits of Redis jobs.
 //!
 //! Each job was admitted and counted by the store that received it, and its grants were checked as it ran. Only the size
 //! quota is left to check.
@@ -9,7 +9,7 @@ use super::txn::response_of;
 use crate::region::Receipts;
 use bytes::Bytes;
 use rdb_proto::kv::TxnResponse;
-use rdb_proto::raft::{CollectionWrites, JobRecord, TokenRow, WriteOp};
+use rdb_proto::raft::{JobRecord, TokenRow, WriteOp};
 use rdb_request::access::Principal;
 use rdb_request::admitted::Admitted;
 use rdb_request::context::RequestContext;
@@ -20,8 +20,7 @@ use rdb_runtime::error::Error;
 use tokio::time::Instant;
 
 impl KeyService {
-    /// Commits a transaction in one epoch, together with the records of its jobs. An eventual namespace does not store
-    /// them, but one must be given, because that exempts the commit from fences.
+    /// Commits a transaction in one epoch, together with the records of its jobs. An eventual namespace does not store them.
     pub(in crate::api) async fn commit_jobs(
         &self,
         context: &RequestContext,
@@ -32,7 +31,7 @@ impl KeyService {
     ) -> Result<TxnResponse, Error> {
         let deadline = context.deadline.unwrap_or_else(|| self.gate.default_deadline());
         let op = self.checked_write(context, &Principal::Unrestricted, shard.name(), write)?;
-        let op = WriteOp { jobs, epoch, request_id, ..op };
+        let op = WriteOp { jobs, epoch, request_id, has_ticket: true, ..op };
         // A caller without grants cannot create the namespace again if it has just been deleted.
         let caller = Principal::of(TokenRow::default());
         #[expect(clippy::disallowed_methods, reason = "each job was admitted")]
@@ -44,19 +43,14 @@ impl KeyService {
         }
     }
 
-    /// Waits for a write that follows the queued ones. In a strong namespace, it also advances the region's time. It may
-    /// fail unnoticed.
-    pub(in crate::api) async fn flush_writes(
+    /// Advances the time of a strong region, with a write that changes nothing. It may fail unnoticed.
+    pub(in crate::api) async fn advance_time(
         &self,
         shard: &ShardRef,
         key: &Bytes,
-        is_strong: bool,
         deadline: Instant,
     ) {
-        let op = match is_strong {
-            true => self.txn_op(no_op(key)),
-            false => self.collections_op(no_op(key), &CollectionWrites::default()),
-        };
+        let op = self.txn_op(no_op(key));
         #[expect(clippy::disallowed_methods, reason = "it changes no key")]
         let admitted = Admitted::unchecked(Principal::Unrestricted, Policy::until(deadline));
         self.router.write_with(shard, vec![(op, 0)], Receipts::Omit, &admitted).await;

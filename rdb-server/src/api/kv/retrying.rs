@@ -9,7 +9,7 @@
 //!   writer may have applied it. That writer leaves an outcome unknown only if the deadline passes or the store stops.
 
 use super::KeyService;
-use super::group::{OpOutput, Writes, positions_of};
+use super::group::{OpOutput, Writes};
 use super::txn::response_of;
 use super::validate::check_key;
 use crate::config::LARGEST_KEY;
@@ -104,7 +104,7 @@ impl KeyService {
     }
 
     /// Applies writes in order, but not atomically, and counts no usage. A put or delete reports `existed` as its only
-    /// result. A write with an epoch other than 0 gets `MODE_CHANGED` in any other.
+    /// result. A write with an epoch other than 0 is the commit of a job, and gets `MODE_CHANGED` in any other.
     pub(in crate::api) async fn write_in_epochs(
         &self,
         context: &RequestContext,
@@ -113,10 +113,10 @@ impl KeyService {
     ) -> Vec<Result<kv::TxnResponse, Error>> {
         let operations: Vec<_> = writes.iter().map(|(write, _)| write.operation()).collect();
         let (namespace, started) = (shard.name(), Instant::now());
-        let results = match self.admit_writes(context, namespace, writes.into_iter()).await {
-            Ok((admitted, checked)) => {
-                self.execute_checked(context, &admitted, shard, checked).await
-            }
+        let mut checked = Vec::with_capacity(writes.len());
+        let admitted = self.admit_writes(context, namespace, writes.into_iter(), &mut checked);
+        let results = match admitted.await {
+            Ok(admitted) => self.execute_checked(context, &admitted, shard, checked).await,
             Err(error) => operations.iter().map(|_| Err(error.clone())).collect(),
         };
         if !context.is_forwarded {
@@ -137,26 +137,28 @@ impl KeyService {
         results.into_iter().map(|result| result.and_then(response)).collect()
     }
 
-    /// Admits writes, each with its epoch or 0. Then checks each, and gives it a request id.
+    /// Admits writes, each with its epoch or 0. Then checks each, gives it a request id, and appends it to `checked`.
     pub(super) async fn admit_writes(
         &self,
         context: &RequestContext,
         namespace: &str,
         writes: impl Iterator<Item = (Write, u64)>,
-    ) -> Result<(Admitted, Vec<Slot<WriteOp>>), Error> {
+        checked: &mut Vec<Slot<WriteOp>>,
+    ) -> Result<Admitted, Error> {
         let admitted = self.gate.admit_keys(context, Demand::command(namespace)).await?;
         let check = |(write, epoch): (Write, u64)| {
-            let skips_id_row = write.operation() != Operation::Txn;
+            let (skips_id_row, has_ticket) = (write.operation() != Operation::Txn, epoch != 0);
             let op = self.checked_write(context, &admitted.caller, namespace, write)?;
-            Ok(WriteOp { epoch, request_id: self.new_request_id(), skips_id_row, ..op })
+            Ok(WriteOp { epoch, request_id: self.new_request_id(), skips_id_row, has_ticket, ..op })
         };
-        let mut checked: Vec<Slot<WriteOp>> = writes.map(check).collect();
-        let allowed = checked.iter().flatten().count();
+        let first = checked.len();
+        checked.extend(writes.map(check));
+        let allowed = checked[first..].iter().flatten().count();
         if let Some((count, error)) = self.gate.limit_rate(context, namespace, allowed) {
-            let excess = checked.iter_mut().filter(|it| it.is_ok()).skip(count);
+            let excess = checked[first..].iter_mut().filter(|it| it.is_ok()).skip(count);
             excess.for_each(|it| *it = Err(error.clone()));
         }
-        Ok((admitted, checked))
+        Ok(admitted)
     }
 
     pub(super) fn checked_write(
@@ -234,7 +236,7 @@ impl KeyService {
             [] => Vec::new(),
             _ => self.write_keys(context, admitted, writes).await,
         };
-        context.record_positions(positions_of(&results));
+        context.record_positions(results.iter().flat_map(|it| &it.1).flat_map(OpOutput::position));
         let mut results = results.into_iter().map(|(_, it)| it.map_err(|failed| failed.error));
         errors.into_iter().filter_map(|error| error.map(Err).or_else(|| results.next())).collect()
     }

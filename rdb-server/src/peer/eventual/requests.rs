@@ -29,6 +29,7 @@ impl Eventual {
         &self,
         from: StoreId,
         request: peer_request::Body,
+        deadline: tokio::time::Instant,
     ) -> Result<
         futures::future::BoxFuture<'static, Result<peer_response::Body, Error>>,
         peer_request::Body,
@@ -50,15 +51,16 @@ impl Eventual {
             peer_request::Body::PushOrigins(push) => {
                 let (reply, answer) = oneshot::channel();
                 let permit = shared.push_limiter.take(1, push.encoded_len()).ok();
-                let namespaces = push.runs.iter().map(|run| run.namespace_id).collect();
+                let tickets = shared.tickets_of(&push.runs);
                 let job = permit.map(|permit| Job::Push {
                     from,
                     runs: push.runs,
                     reply,
                     _permit: Some(permit),
                 });
-                let sent = job.map(|job| shared.queue_push(job, namespaces));
+                let sent = job.map(|job| shared.queue_push(job, &tickets, deadline));
                 Ok(Box::pin(async move {
+                    let _tickets = tickets;
                     sent.ok_or_else(overloaded)?;
                     answer
                         .await

@@ -2,10 +2,12 @@
 
 use super::Redis;
 use futures::future::join_all;
+use rdb_client::PolicyChange;
 use rdb_e2e::calls::Plain;
 use rdb_e2e::cluster::{DATA, START};
 use rdb_e2e::wait::eventually;
 use rdb_testkit::wait::ensure;
+use rdb_types::Atomics;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,6 +69,43 @@ async fn jobs_share_commits_without_affecting_each_other() {
         assert_eq!(connection.call(&["EVAL", &script, "0"]).await.len(), 2 * bytes + 8);
     }
     connections[0].expect(&[("LLEN large", ":3")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_jobs_do_not_conflict_with_the_writes_of_any_protocol_or_store() {
+    let redis = Redis::start(3, &[]).await;
+    let local = PolicyChange::default().with_atomics(Atomics::Local);
+    redis.cluster.client().change_policies("cart", local).await.unwrap();
+    let repeated = async |store| redis.connect(store).await.info("flaredb_repeated_jobs:").await;
+    for (database, namespace) in [("0", "default"), ("1", "cart")] {
+        for store in 0..3 {
+            eventually(START, "the store accepts atomics", async || {
+                let reply = redis.select(store, database).await.run("INCR probe").await;
+                ensure(reply.starts_with(':'), reply)
+            })
+            .await;
+        }
+        let (redis, before) = (&redis, join_all((0..3).map(repeated)).await.iter().sum::<u64>());
+        let commands =
+            [("INCR n", ":"), ("INCRBYFLOAT n 1", "\""), ("GETSET k 1", ""), ("SET k 2", "+OK")];
+        let clients = (0..12).map(async |n| {
+            let mut resp = redis.select(n % 3, database).await;
+            for _ in 0..50 {
+                resp.expect(&[commands[n % 4]]).await;
+            }
+        });
+        let puts = (0..3).map(async |store| {
+            let grpc = Plain::on(&redis.cluster, store).await.namespace(namespace);
+            for _ in 0..50 {
+                grpc.put("k", "3").await.unwrap();
+            }
+        });
+        tokio::join!(join_all(clients), join_all(puts));
+        // A write stops waiting for a job that a busy machine has stalled for 250 ms.
+        let count = join_all((0..3).map(repeated)).await.iter().sum::<u64>() - before;
+        assert!(count <= 12, "{count} of 300 jobs ran again in {namespace}");
+    }
+    redis.connect(0).await.expect(&[("GET n", "\"300\"")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -133,7 +133,7 @@ async fn a_small_writer_does_not_starve_a_job_that_cannot_travel() {
         }
         let began = Instant::now();
         cluster.strong(leader, small).await;
-        assert!(began.elapsed().as_millis() < 250, "the hold was not released");
+        assert!(began.elapsed().as_millis() < 250, "the job has kept its ticket");
     }
 }
 
@@ -181,28 +181,4 @@ async fn a_large_rename_evicts_nothing() {
     cluster.redis(1, "RENAME from to").await.unwrap();
     cluster.until_lengths("to", FIELDS).await;
     assert_eq!(cluster.redis(0, "EXISTS volatile").await, Ok(Reply::Integer(1)));
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_hold_of_a_store_that_crashes_ends_by_itself() {
-    let mut cluster = Cluster::strong_and_distant().await;
-    let leader = cluster.leader().await;
-    let (other, mut slowest) = ((leader + 1) % 3, Duration::ZERO);
-    // One of these instants is within the hold.
-    for after_ms in (200..500).step_by(60) {
-        let writer = async {
-            loop {
-                cluster.strong(leader, "RPUSH q x").await;
-            }
-        };
-        let both = futures::future::join(writer, cluster.strong(other, "RPUSH q y; READONLY"));
-        let _ = tokio::time::timeout(Duration::from_millis(after_ms), both).await;
-        cluster.stores[other].crash(&cluster.network, &Trace::new(false), None).await;
-        let began = Instant::now();
-        cluster.strong(leader, "RPUSH q x").await;
-        slowest = slowest.max(began.elapsed());
-        cluster.launch(other);
-        sleep(Duration::from_secs(3)).await;
-    }
-    assert!((250..2000).contains(&slowest.as_millis()), "{slowest:?}");
 }

@@ -3,8 +3,8 @@
 use super::{Batch, Overlap, SHORT_ARGUMENTS, read_snapshot};
 use crate::jobs::errors::{commit_succeeded, is_outdated, too_contended, too_late};
 use crate::jobs::layers::{Layer, LayerSlot};
-use crate::jobs::limits::{BATCH_CONFLICTS, is_starving, protection};
-use crate::jobs::storage::{Form, commit_of, from_abort};
+use crate::jobs::limits::{BATCH_CONFLICTS, is_starving};
+use crate::jobs::storage::{Form, commit_of, from_abort, read_by};
 use crate::jobs::work::Queued;
 use crate::store::Snapshot;
 use bytes::Bytes;
@@ -13,14 +13,13 @@ use rdb_diagnostics::timeline::Phase;
 use rdb_proto::kv::TxnResponse;
 use rdb_proto::raft::{JobRecord, JobResult, Predecessor};
 use rdb_redis::changes::{Changes, Read};
-use rdb_request::claims::Scope;
 use rdb_request::context::RequestContext;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::Mode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 struct Commit {
     changes: Changes,
@@ -96,16 +95,11 @@ impl Batch {
         let bytes =
             changes.written_bytes() + records.iter().map(|it| it.result.len()).sum::<usize>();
         let _charge = self.reservation.account.charge(bytes);
-        let keys = Scope {
-            keys: changes.reads.keys().cloned().collect(),
-            prefixes: changes.prefixes.iter().cloned().collect(),
-            max_delay: protection(self.last_attempt),
-        };
+        let read = read_by(changes);
         let used_keys = changes.reads.len()
             + changes.listings.values().map(|it| it.count as usize).sum::<usize>();
         let context = RequestContext::forwarded(deadline).with_positions(Arc::default());
         let committed = self.send(shard, commit, &context).await;
-        self.fence = None;
         let was_outdated = committed.as_ref().is_err_and(is_outdated);
         if commit_succeeded(committed)? {
             results
@@ -115,6 +109,10 @@ impl Batch {
             self.redis.jobs.commits_ahead.fetch_add(is_ahead.into(), Relaxed);
             return Ok(true);
         }
+        self.redis
+            .jobs
+            .repeated
+            .fetch_add(if was_outdated { 0 } else { self.jobs.len() as u64 }, Relaxed);
         if is_ahead {
             self.return_to_queue(shard);
             return Ok(false);
@@ -123,9 +121,17 @@ impl Batch {
             self.needs_barrier = true;
             return Ok(false);
         }
-        self.turn = None;
-        self.is_starving |= self.claim.is_some() && is_starving(self.conflicts + 1, used_keys);
-        self.protect(shard, keys, deadline).await.map(|()| false)
+        (self.conflicts, self.needs_barrier) = (self.conflicts + 1, true);
+        self.redis.jobs.owners.note_conflict(shard);
+        if Instant::now() >= self.redis.last_start(deadline)
+            || (!self.is_alone && self.conflicts >= BATCH_CONFLICTS)
+        {
+            return Err(too_contended());
+        }
+        self.is_starving |= self.is_alone && is_starving(self.conflicts, used_keys);
+        // A script may have read keys that it did not name.
+        (self.ticket, self.last_read) = (None, read);
+        Ok(false)
     }
 
     async fn send(
@@ -146,7 +152,7 @@ impl Batch {
 
     /// Gives up an attempt that has read a layer. Its successors fail too, and would conflict if each tried again by itself.
     fn return_to_queue(&mut self, shard: &ShardRef) {
-        self.redis.jobs.executor.note_conflict(shard);
+        self.redis.jobs.owners.note_conflict(shard);
         self.enter(Phase::Queue);
         self.unreached.splice(..0, self.jobs.drain(..));
     }
@@ -164,40 +170,6 @@ impl Batch {
         };
         let recorded = self.jobs.iter().zip(results).filter(is_recorded);
         recorded.map(|(queued, result)| record_of(queued, result)).collect()
-    }
-
-    /// Keeps other writers away from the keys of a batch that has had a conflict.
-    async fn protect(
-        &mut self,
-        shard: &ShardRef,
-        mut keys: Scope,
-        deadline: Instant,
-    ) -> Result<(), Error> {
-        let (redis, id) = (&self.redis, self.redis.namespace_id(shard));
-        (self.conflicts, self.needs_barrier) = (self.conflicts + 1, true);
-        redis.jobs.executor.note_conflict(shard);
-        if self.is_starving {
-            keys.max_delay = deadline.saturating_duration_since(Instant::now());
-        }
-        let last_start = redis.last_start(deadline);
-        if Instant::now() >= last_start
-            || (self.claim.is_none() && self.conflicts >= BATCH_CONFLICTS)
-        {
-            return Err(too_contended());
-        }
-        if let Some(claim) = &mut self.claim {
-            // A script may have read keys that it did not name.
-            *claim = redis.jobs.executor.claims.add(id, keys.clone(), true);
-            timeout_at(last_start, claim.granted()).await.map_err(|_| too_contended())?;
-        }
-        // Only a listing of an unsharded namespace reads no key.
-        let any = (!keys.prefixes.is_empty()).then(|| "*".into());
-        let Some(first) = keys.keys.first().cloned().or(any) else {
-            return Ok(());
-        };
-        self.fence = Some(redis.store.fence(shard, id, keys)?);
-        redis.store.flush_writes(shard, &first, self.mode == Mode::Strong, deadline).await;
-        Ok(())
     }
 }
 

@@ -1,11 +1,9 @@
-//! Combines the jobs that a store sends to the leader into messages.
-//!
-//! The queues are bounded by the number of clients, because each has one job at a time, or a few linked ones.
+//! Makes one attempt of a job. Those for another store share messages, which the shard's [owner](super::owner) starts.
 
 use super::forward::LeaderForm;
-use super::limits::{MESSAGE_BYTES, MESSAGE_JOBS, prefix_within, recheck_interval};
+use super::limits::recheck_interval;
+use super::owner::Item;
 use crate::Redis;
-use parking_lot::Mutex;
 use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase, Phases, Timing};
 use rdb_proto::raft::forward::Request;
@@ -15,48 +13,26 @@ use rdb_proto::raft::{self, JobOutcome, RunJobs, peer_request, peer_response};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::Mode;
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// The most shared messages in flight for one namespace.
-const IN_FLIGHT: usize = 8;
-
-#[derive(Default)]
-pub(super) struct Outbox(Mutex<BTreeMap<ShardRef, Queue>>);
-
-#[derive(Default)]
-struct Queue {
-    jobs: VecDeque<Unsent>,
-    /// The number of tasks that send its jobs.
-    senders: usize,
-}
-
-struct Unsent {
+/// A job that waits for the next message to the leader.
+pub(super) struct Unsent {
     job: raft::Job,
     since: Instant,
     timeout: Duration,
     answer: oneshot::Sender<Result<JobOutcome, Error>>,
 }
 
-impl Outbox {
-    /// Takes the jobs of the next message. If there are none, the sender must end.
-    fn take(&self, shard: &ShardRef) -> Option<Vec<Unsent>> {
-        let mut queues = self.0.lock();
-        let queue = queues.get_mut(shard)?;
-        queue.jobs.retain(|unsent| !unsent.answer.is_closed());
-        let sizes = queue.jobs.iter().map(|unsent| unsent.job.encoded_len());
-        let count = prefix_within(sizes, MESSAGE_JOBS, MESSAGE_BYTES);
-        if count > 0 {
-            return Some(queue.jobs.drain(..count).collect());
-        }
-        queue.senders -= 1;
-        if queue.senders == 0 {
-            queues.remove(shard);
-        }
-        None
+impl Unsent {
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.answer.is_closed()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.job.encoded_len()
     }
 }
 
@@ -87,15 +63,7 @@ impl Redis {
             return answer_of(outcomes.pop(), Phase::Replication);
         }
         let (answer, answered) = oneshot::channel();
-        {
-            let mut queues = self.jobs.outbox.0.lock();
-            let queue = queues.entry(shard.clone()).or_default();
-            queue.jobs.push_back(Unsent { job, since: Instant::now(), timeout, answer });
-            if queue.jobs.len() % MESSAGE_JOBS == 1 && queue.senders < IN_FLIGHT {
-                queue.senders += 1;
-                self.tasks.spawn(self.clone().send_queued(shard.clone()));
-            }
-        }
+        self.enqueue(shard, Item::Unsent(Unsent { job, since: Instant::now(), timeout, answer }));
         let answered = tokio::time::timeout(timeout, answered).during(Phase::Unanswered).await;
         let outcome =
             answered.ok().and_then(Result::ok).ok_or_else(rdb_request::retry::no_answer)??;
@@ -128,30 +96,23 @@ impl Redis {
         answer_of(Some(outcome), Phase::Disk)
     }
 
-    async fn send_queued(self: Arc<Self>, shard: ShardRef) {
-        loop {
-            // Let the jobs that have already arrived join this message.
-            tokio::task::yield_now().await;
-            let Some(unsent) = self.jobs.outbox.take(&shard) else {
-                return;
-            };
-            let timeout = unsent.iter().map(|it| it.timeout).max().unwrap_or_default();
-            let split = |Unsent { mut job, since, answer, .. }| {
-                job.timeout_ms = job.timeout_ms.saturating_sub(since.elapsed().as_millis() as u64);
-                (job, answer)
-            };
-            let (jobs, callers): (Vec<_>, Vec<_>) = unsent.into_iter().map(split).unzip();
-            let answers = match self.send_jobs(&shard, jobs, timeout).await {
-                Ok(answers) => answers.into_iter().map(Ok).collect(),
-                Err(error) => vec![Err(error); callers.len()],
-            };
-            for (caller, answer) in callers.into_iter().zip(answers) {
-                let _ = caller.send(answer); // it may have disconnected
-            }
+    pub(super) async fn send_message(self: Arc<Self>, shard: ShardRef, unsent: Vec<Unsent>) {
+        let timeout = unsent.iter().map(|it| it.timeout).max().unwrap_or_default();
+        let split = |Unsent { mut job, since, answer, .. }| {
+            job.timeout_ms = job.timeout_ms.saturating_sub(since.elapsed().as_millis() as u64);
+            (job, answer)
+        };
+        let (jobs, callers): (Vec<_>, Vec<_>) = unsent.into_iter().map(split).unzip();
+        let answers = match self.send_jobs(&shard, jobs, timeout).await {
+            Ok(answers) => answers.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error); callers.len()],
+        };
+        for (caller, answer) in callers.into_iter().zip(answers) {
+            let _ = caller.send(answer); // it may have disconnected
         }
     }
 
-    pub(super) async fn send_jobs(
+    async fn send_jobs(
         self: &Arc<Self>,
         shard: &ShardRef,
         jobs: Vec<raft::Job>,
