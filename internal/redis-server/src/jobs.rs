@@ -9,6 +9,7 @@
 //! | [`owner`], [`plain`] | any store | the one queue and task of a shard; the writes in it that are no jobs |
 //! | [`job`], [`storage`], [`client`], [`errors`] | any store | evaluates a job; its view of the store; its caller; its errors |
 //! | [`local`] | the client's store | runs a job by itself: reads, and writes that cannot travel |
+//! | [`tickets`] | any replica | protects a job that runs alone from conflicts |
 //! | [`remote`] | the client's store, and a replica | does the same on another store, for one without a replica or after a conflict |
 //! | [`groups`] | the client's store | the rules of a sharded namespace |
 //! | [`load`] | the client's store | the job behind `flaredb import` |
@@ -49,6 +50,7 @@ mod queues;
 mod remote;
 mod sending;
 mod storage;
+mod tickets;
 mod turns;
 mod usage;
 mod work;

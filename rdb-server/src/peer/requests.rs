@@ -51,7 +51,7 @@ impl Peer {
         };
         let deadline = Instant::now() + timeout;
         let peer = Arc::clone(self);
-        let request = match self.eventual.handle(from, request, deadline) {
+        let request = match self.eventual.handle(from, request) {
             Ok(response) => return response,
             Err(request) => request,
         };

@@ -32,7 +32,7 @@ impl Peer {
         }
         let runs = vec![OriginRun { namespace_id, epoch: state.epoch.0, origin, entries }];
         let push = peer_request::Body::PushOrigins(PushOrigins { runs, accepting_data: false });
-        if let Ok(pushed) = self.eventual.handle(from, push, deadline)
+        if let Ok(pushed) = self.eventual.handle(from, push)
             && let peer_response::Body::PushOrigins(reply) = pushed.await?
             && let Some(synced) = reply.vectors.first().filter(|it| it.epoch == state.epoch.0)
             && let Some(synced) = vector(&synced.vector)

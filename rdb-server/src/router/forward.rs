@@ -14,7 +14,7 @@ pub(super) use affinity::Affinities;
 pub(crate) use answer::Answer;
 
 use super::Router;
-use crate::region::Search;
+use crate::region::{Region, Search};
 use affinity::{Affinity, Sent};
 use bytes::Bytes;
 use prost::Message;
@@ -35,6 +35,8 @@ use tokio::time::{Instant, timeout_at};
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time until a store tries again to turn to its own replica, which has not caught up. Each try delays its requests.
 const HANDOVER_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a follower that has sent a job to its leader checks for another.
+const LEADER_INTERVAL: Duration = Duration::from_millis(25);
 /// A request id that is further in the future is rejected, so that one client's clock cannot put all writes in doubt.
 const MAX_ID_LEAD_MS: u64 = 5000;
 
@@ -52,8 +54,6 @@ fn request_ids(request: &Request) -> Vec<&Bytes> {
 struct Shape {
     writes: bool,
     needs_leader: bool,
-    /// Any replica can run it, but only the leader of a strong namespace orders it among all other writes.
-    prefers_leader: bool,
     /// Any replica of a strong namespace serves it equally well.
     is_local: bool,
     is_bulk: bool,
@@ -73,7 +73,7 @@ impl Shape {
             Request::Writes(_) | Request::EventualJobs(_) | Request::RestoreConflicts(_) => write,
             // The sender gives an id to a job that may write.
             Request::LocalJob(local) if local.job.iter().any(|job| !job.id.is_empty()) => {
-                Shape { prefers_leader: true, ..write }
+                Shape { needs_leader: local.is_for_leader, ..write }
             }
             Request::Reads(all) => {
                 Shape { is_local: all.reads.iter().all(|it| is_stale(&it.read)), ..read }
@@ -177,7 +177,7 @@ impl Router {
         let may_stay = || !is_strong && search.may_offer(region, current);
         let preferred = match self.regions.serving(row) {
             Ok(_) if affinity.state.lock().is_staying() && may_stay() => Some(current),
-            Ok(own) if is_strong && shape.prefers_leader => own.leader().or(Some(self.me)),
+            Ok(own) if is_strong && shape.needs_leader => own.leader().or(Some(self.me)),
             Ok(_) => Some(self.me),
             Err(_) if (is_strong && shape.is_local) || corrupt == Some(current) => None,
             Err(_) => Some(current),
@@ -230,9 +230,17 @@ impl Router {
         if follows_leader && state.store != store {
             affinity.state.lock().move_to(store, true);
         }
+        let is_at_leader = |own: &Region| shape.needs_leader && own.leader() == Some(store);
+        let replaced = async {
+            match self.regions.serving(row).ok().filter(is_at_leader) {
+                Some(own) => own.until_replaced(store, deadline, LEADER_INTERVAL).await,
+                None => std::future::pending().await,
+            }
+        };
         let result = tokio::select! {
             biased;
             result = self.send(row, &affinity, store, request, bounds, deadline) => result,
+            error = replaced => Err(TransportError::NoAnswer { to: store, why: error.message }),
             leader = affinity.until_replaced(store), if shape.needs_leader => {
                 if follows_leader {
                     affinity.state.lock().follow(leader, state.epoch);

@@ -19,7 +19,8 @@ use super::errors::{has_switched, panicked, too_contended, too_late};
 use super::evaluation::{Evaluation, Verdict};
 use super::job::Job;
 use super::layers::{LayerSlot, Layers};
-use super::limits::{JOB_TIME, first_delay, protection};
+use super::limits::{JOB_TIME, first_delay};
+use super::tickets::Tickets;
 use super::work::{Queued, failed, moved};
 use crate::Redis;
 use crate::reservation::Reservation;
@@ -78,15 +79,17 @@ pub(super) struct Batch {
     unreached: Vec<Queued>,
     /// Taken by the first attempt: the layers of other batches, and the place for its own.
     among: Option<(Vec<LayerSlot>, LayerSlot)>,
-    /// Whether it is one job that runs beside the owner.
-    is_alone: bool,
-    /// `None` until the next attempt, after a conflict or a wait for memory.
+    /// Set if it is one job that runs beside the owner.
+    alone: Option<Tickets>,
+    /// Otherwise its place among the writes. `None` from a conflict until the next attempt.
     ticket: Option<Ticket>,
-    /// What the last attempt that had a conflict has read.
+    /// What that attempt has read.
     last_read: Scope,
     reservation: Arc<Reservation>,
     conflicts: u32,
-    /// The length of the last attempt, without the wait for its ticket.
+    /// The end of the current attempt's wait for its ticket.
+    attempt_began: Instant,
+    /// The length of the last attempt that had a conflict.
     last_attempt: Duration,
     /// See [`super::limits::is_starving`].
     is_starving: bool,
@@ -110,11 +113,12 @@ impl Batch {
             jobs,
             unreached: Vec::new(),
             among: None,
-            is_alone: false,
+            alone: None,
             ticket: None,
             last_read: Scope::default(),
             reservation: Arc::new(Reservation::open(&redis.buffers)),
             conflicts: 0,
+            attempt_began: Instant::now(),
             last_attempt: Duration::ZERO,
             is_starving: false,
             needs_barrier,
@@ -134,10 +138,13 @@ impl Batch {
         Batch { among: Some((layers, slot)), ..Batch::new(redis, jobs) }
     }
 
-    /// One job whose ticket is due. It needs a barrier because no commit would confirm its error.
-    pub(super) fn alone(redis: &Arc<Redis>, job: Queued, ticket: Ticket) -> Batch {
-        let batch = Batch::new(redis, vec![job]);
-        Batch { is_alone: true, ticket: Some(ticket), needs_barrier: true, ..batch }
+    /// One job that runs beside the owner. It needs a barrier because no commit would confirm its error.
+    pub(super) fn alone(redis: &Arc<Redis>, job: Queued) -> Batch {
+        Batch {
+            alone: Some(Tickets::default()),
+            needs_barrier: true,
+            ..Batch::new(redis, vec![job])
+        }
     }
 
     /// Answers the jobs, except for those that it returns.
@@ -155,10 +162,8 @@ impl Batch {
             let last = last.clone();
             let attempt = async {
                 self.await_ticket(&last.shard, last.deadline).await?;
-                let began = Instant::now();
-                let result = self.attempt(&last.shard, last.deadline).await;
-                self.last_attempt = began.elapsed();
-                result
+                self.attempt_began = Instant::now();
+                self.attempt(&last.shard, last.deadline).await
             };
             if let Err(error) = attempt.await {
                 let answer = self.answer_to(error);
@@ -167,28 +172,26 @@ impl Batch {
         }
     }
 
-    /// Takes a ticket unless it has one, and waits for the earlier writes of its keys.
+    /// Waits for the earlier writes of its keys, unless it has done that already.
     async fn await_ticket(&mut self, shard: &ShardRef, deadline: Instant) -> Result<(), Error> {
+        if let (Some(tickets), [queued]) = (&mut self.alone, &mut self.jobs[..]) {
+            queued.enter(Phase::Queue, Instant::now());
+            let taken = tickets.take(&self.redis, (shard, &queued.work.job), deadline).await;
+            queued.enter(Phase::Other, Instant::now());
+            return taken;
+        }
         if self.ticket.is_some() {
             return Ok(());
         }
-        let (store, mut scope) = (&self.redis.store, self.last_read.clone());
-        scope.keys.extend(self.jobs.iter().flat_map(|it| it.work.job.used_keys()));
-        let round_trip = store.commit_round_trip(shard).unwrap_or_default();
-        scope.max_delay = match self.conflicts {
-            _ if self.is_starving => deadline.saturating_duration_since(Instant::now()),
-            0 => first_delay(round_trip),
-            _ => protection(self.last_attempt),
-        };
-        let role = if self.is_alone { Role::Alone } else { Role::Batch };
-        let ticket = store.take_ticket(shard, role, scope);
+        let (store, mut scope) = (&self.redis.store, std::mem::take(&mut self.last_read));
+        scope.keys.extend(self.jobs.iter().flat_map(|it| it.work.job.read_keys()));
+        if self.conflicts == 0 {
+            scope.max_delay = first_delay(store.commit_round_trip(shard).unwrap_or_default());
+        }
+        let ticket = store.take_ticket(shard, Role::Batch, scope);
         if !ticket.is_due() {
             self.enter(Phase::Queue);
-            if !self.is_alone {
-                ticket.pass(deadline).await;
-            } else if !ticket.wait(self.redis.last_start(deadline)).await {
-                return Err(too_contended());
-            }
+            ticket.pass(deadline).await;
             self.enter(Phase::Other);
         }
         self.ticket = Some(ticket);
@@ -203,7 +206,7 @@ impl Batch {
             moved(Placement::Local, 0)
         } else if error.is_transient()
             || rdb_request::locate::is_out_of_range(&error)
-            || self.is_alone
+            || self.alone.is_some()
         {
             failed(&error.outcome(Outcome::NotApplied))
         } else {
@@ -248,7 +251,8 @@ impl Batch {
                 }
                 Verdict::Failed(error) => {
                     self.jobs.push(queued);
-                    drop((changes, self.ticket.take()));
+                    drop(changes);
+                    self.alone.iter_mut().for_each(Tickets::release);
                     return self.reservation.recover(error, redis.last_start(deadline)).await;
                 }
             }
@@ -292,7 +296,7 @@ impl Batch {
         layers: Arc<Layers>,
         deadline: Instant,
     ) -> Result<(Vec<Verdict>, Changes), Error> {
-        let is_alone = self.is_alone;
+        let is_alone = self.alone.is_some();
         let _permit = match is_alone {
             true => {
                 let permit = timeout_at(deadline, self.redis.jobs.threads.acquire());

@@ -7,7 +7,6 @@
 use super::batch::Batch;
 use super::errors::too_contended;
 use super::forward::LeaderForm;
-use super::limits::first_delay;
 use super::owner::Item;
 use super::work::{Queued, Work, failed, moved};
 use crate::Redis;
@@ -20,7 +19,7 @@ use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, JobOutcome, RunJobs, RunJobsReply};
 use rdb_request::admission::AdmissionPermit;
 use rdb_request::client_buffers::{Charge, SMALL_BYTES};
-use rdb_request::order::{Role, Scope};
+use rdb_request::order::{Role, Scope, Ticket};
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::{Error, Outcome};
 use rdb_types::{Mode, NamespaceId, StoreId};
@@ -113,35 +112,44 @@ impl Redis {
     async fn run_work(self: &Arc<Self>, work: Work) -> (Answer, Phases) {
         self.fetch_cursors(&work.job, work.shard.name()).await;
         let (answer, answered) = timeline::channel();
-        let (is_alone, waiter) = (work.placement == Placement::Alone, work.job.waiter);
-
-        let role = if is_alone { Role::Alone } else { Role::Job };
-        let scope =
-            Scope { max_delay: first_delay(Duration::ZERO), ..Scope::of(work.job.used_keys()) };
-        let ticket = self.store.take_ticket(&work.shard, role, scope);
-        if !ticket.is_due() {
-            if work.placement == Placement::Shared {
-                return (moved(Placement::Separate, 0), Phases::default());
-            }
-            if !ticket.wait(self.last_start(work.deadline)).await {
-                // All of its time was spent here.
-                return (failed(&too_contended()), Phases::default().with(Phase::Queue, u32::MAX));
-            }
-        }
-        let work = Arc::new(work);
+        let (waiter, work) = (work.job.waiter, Arc::new(work));
         let queued = Queued { work: work.clone(), answer, number: 0 };
-        if is_alone {
-            self.tasks.enter(Box::pin(Batch::alone(self, queued, ticket).run())).await;
-        } else if waiter == 0 {
-            self.enqueue(&work.shard, Item::Job(queued));
-        } else {
-            self.take_turn((work.from, waiter), queued);
-        }
+        let _ticket = match work.placement {
+            Placement::Alone => {
+                self.tasks.enter(Box::pin(Batch::alone(self, queued).run())).await;
+                None
+            }
+            _ => self.pass_to_owner(queued).await,
+        };
         let unanswered = || (failed(&rdb_request::retry::no_answer()), Phases::default());
         let (answer, phases) = answered.receive_with_phases().await.unwrap_or_else(unanswered);
         if waiter != 0 && matches!(&answer, Answer::Result(result) if result.blocked.is_none()) {
             self.end_turn(&work.shard, (work.from, waiter));
         }
         (answer, phases)
+    }
+
+    /// Waits for the long jobs on the keys of a short one, and queues it. Later long jobs wait for the result.
+    async fn pass_to_owner(self: &Arc<Self>, mut queued: Queued) -> Option<Ticket> {
+        let work = queued.work.clone();
+        let ticket =
+            self.store.take_ticket(&work.shard, Role::Job, Scope::of(work.job.named_keys()));
+        if !ticket.is_due() {
+            if work.placement == Placement::Shared {
+                queued.answer(moved(Placement::Separate, 0));
+                return None;
+            }
+            if !ticket.wait(self.last_start(work.deadline)).await {
+                queued.enter(Phase::Other, Instant::now());
+                queued.answer(failed(&too_contended()));
+                return None;
+            }
+        }
+        if work.job.waiter == 0 {
+            self.enqueue(&work.shard, Item::Job(queued));
+            return Some(ticket);
+        }
+        // The job of an earlier turn may have to wait for a long one, which must then not wait for this one.
+        self.take_turn((work.from, work.job.waiter), queued).then_some(ticket)
     }
 }

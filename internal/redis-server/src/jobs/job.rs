@@ -62,6 +62,8 @@ pub(crate) struct Job {
     pub(crate) waiter: u64,
     /// The shard that gave the waiter its turn.
     pub(crate) turn_in: Option<rdb_request::shard::ShardRef>,
+    /// Whether a follower has sent it after a conflict. It may do so again, so the job runs only where its id is recorded.
+    pub(crate) is_for_leader: bool,
     /// In an eventual namespace, the request id of its commit. That commit compares nothing, because a failed compare
     /// would use up the id.
     pub(crate) request_id: Option<Bytes>,
@@ -139,16 +141,24 @@ impl Job {
 
     /// The keys that the arguments name. A script may use others too.
     pub(super) fn keys(&self) -> BTreeSet<Bytes> {
-        let named = self.commands.iter().map(|(command, args)| command.keys_of(args));
-        named.flat_map(|keys| keys.into_owned()).collect()
+        self.named_keys().into_iter().collect()
     }
 
-    /// The keys that it names or watches, with any repeats.
-    pub(super) fn used_keys(&self) -> Vec<Bytes> {
+    /// Like [`Job::keys`], with any repeats.
+    pub(super) fn named_keys(&self) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        self.commands.iter().for_each(|(it, args)| keys.extend_from_slice(&it.keys_of(args)));
+        keys
+    }
+
+    /// The keys that it watches, or names in a command that may read them. Other writes cannot conflict with the rest.
+    pub(super) fn read_keys(&self) -> Vec<Bytes> {
+        let is_blind = |(command, args): &&(&Command, Args)| {
+            matches!((command.name, args.len()), ("mset" | "setex" | "psetex", _) | ("set", 3))
+        };
         let mut keys = Vec::from_iter(self.watched.keys().cloned());
-        self.commands
-            .iter()
-            .for_each(|(command, args)| keys.extend_from_slice(&command.keys_of(args)));
+        let reading = self.commands.iter().filter(|it| !is_blind(it));
+        reading.for_each(|(it, args)| keys.extend_from_slice(&it.keys_of(args)));
         keys
     }
 
@@ -262,6 +272,16 @@ impl Done {
     /// The reply of a job with one command.
     pub(crate) fn into_reply(self) -> Reply {
         self.replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil)
+    }
+
+    /// The approximate size of its replies and messages.
+    pub(super) fn size(&self) -> usize {
+        self.replies
+            .iter()
+            .flatten()
+            .map(Reply::size)
+            .chain(self.published.iter().map(Message::size))
+            .sum()
     }
 
     pub(super) fn into_wire(self) -> JobResult {

@@ -32,8 +32,8 @@ pub(super) const LARGE_JOB_TIMEOUTS: u32 = 6;
 /// After this many conflicts, the jobs of a batch run alone, so that only the contended ones keep failing.
 pub(super) const BATCH_CONFLICTS: u32 = 4;
 
-/// The longest that the first attempt of a job delays a write of its keys.
-const FIRST_DELAY: Duration = Duration::from_millis(250);
+/// A batch may delay a write of its keys for this long, however short its attempts are.
+const LEAST_PROTECTION: Duration = Duration::from_millis(250);
 
 /// A job with more keys than this is [starving](is_starving) once its ticket has not helped.
 const MANY_KEYS: usize = 1024;
@@ -45,10 +45,10 @@ pub(super) fn is_starving(conflicts: u32, keys: usize) -> bool {
 
 /// How long writes wait for a job whose attempt is likely to take this long.
 pub(super) fn protection(attempt: Duration) -> Duration {
-    4 * attempt + FIRST_DELAY
+    4 * attempt + LEAST_PROTECTION
 }
 
-/// Like [`protection`], before any conflict. The simulator shrinks it, so that conflicts stay common there.
+/// Like [`protection`], for the first attempt of a batch. The simulator shrinks it, so that conflicts stay common there.
 pub(super) fn first_delay(round_trip: Duration) -> Duration {
     Duration::from_millis(threshold(protection(round_trip).as_millis() as usize) as u64)
 }

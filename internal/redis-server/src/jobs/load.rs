@@ -92,7 +92,7 @@ impl Redis {
         error: Error,
     ) -> Result<Done, Error> {
         let is_applied = match error.reason {
-            // A local job records no reply, so this is how an earlier attempt shows.
+            // A load records no reply, so this is how an earlier attempt shows.
             Reason::RequestIdExpired => {
                 let snapshot = self.store.snapshot(&client.context, &client.shard, false).await;
                 snapshot.and_then(|it| it.job_result(id)).is_ok_and(|result| result.is_some())

@@ -1,28 +1,30 @@
 //! Runs a job on this store's replica: on a snapshot, then as a commit that fails if anything it read has changed.
 //!
-//! A job that may write has a [ticket](rdb_request::order) during each attempt. On a follower that orders it only among this
+//! A job that may write has [tickets](super::tickets). On a follower they order it only among this
 //! store's writes, so after a conflict it [moves to the leader](super::remote).
 //!
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
 use super::client::Client;
-use super::errors::{commit_succeeded, is_outdated, panicked, too_contended};
+use super::errors::{commit_succeeded, has_switched, is_outdated, panicked, too_contended};
 use super::job::{self, Done, Job, Setting};
-use super::limits::protection;
+use super::limits::{placement_for, protection};
 use super::storage::{Form, JobBudget, commit_of, read_by};
+use super::tickets::Tickets;
 use crate::Redis;
 use crate::store::Snapshot;
 use bytes::Bytes;
+use prost::Message;
 use rand::RngExt;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::JobRecord;
+use rdb_proto::raft::job::Placement;
 use rdb_redis::changes::Changes;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
 use rdb_request::admitted::Demand;
-use rdb_request::order::{Role, Scope, Ticket};
+use rdb_request::order::Scope;
 use rdb_request::read_budget::evaluate_within_budget;
-use rdb_request::shard::ShardRef;
 use rdb_request::write::{Write, no_op};
 use rdb_runtime::error::Error;
 use rdb_runtime::tasks;
@@ -75,20 +77,11 @@ impl Redis {
         self.fetch_cursors(job, shard.name()).await;
         let (mut has_advanced_time, mut conflicts) = (false, 0);
         let mut rejection: Option<Error> = None;
-        let (mut last_attempt, mut last_read) = (Duration::ZERO, Scope::default());
+        let (mut last_attempt, mut tickets) = (Duration::ZERO, Tickets::default());
         loop {
-            let ticket = match job.may_write() {
-                true => {
-                    Box::pin(self.await_ticket(
-                        shard,
-                        job,
-                        last_read.clone(),
-                        (last_attempt, deadline),
-                    ))
-                    .await?
-                }
-                false => Ticket::default(),
-            };
+            if job.may_write() {
+                Box::pin(tickets.take(self, (shard, job), deadline)).await?;
+            }
             let began = Instant::now();
             let snapshot = self.store.snapshot(&context, shard, rejection.is_some()).await;
             // The command's own error has the remedy.
@@ -99,6 +92,9 @@ impl Redis {
                 && let Some(result) = job::recorded(&*snapshot, id)?
             {
                 return Done::from_wire(&context, result);
+            }
+            if job.is_for_leader && !snapshot.is_strong() {
+                return Err(has_switched());
             }
             // A strong commit has another request id, so the region would not recognize the retry.
             if let Some(id) = &job.request_id
@@ -132,7 +128,8 @@ impl Redis {
                     continue;
                 }
                 Err(error) if !job.is_optional => {
-                    drop((snapshot, ticket));
+                    drop(snapshot);
+                    tickets.release();
                     Box::pin(reservation.recover(error, self.last_start(deadline))).await?;
                     continue;
                 }
@@ -159,9 +156,18 @@ impl Redis {
             if request_id.is_some() {
                 changes.reads.clear();
             }
-            if changes.writes.is_empty() {
-                self.set_arrival(&mut done);
+            self.set_arrival(&mut done);
+            // A job that may run again is recorded even without writes, so that its other attempts cannot apply later.
+            let is_recorded =
+                sent_as.is_some() && job.request_id.is_none() && is_strong && snapshot.exists();
+            if changes.writes.is_empty() && (!is_recorded || changes.reads.is_empty()) {
                 return Ok(done);
+            }
+            let mut result = Bytes::new();
+            if is_recorded && placement_for(done.size(), changes.written_bytes()) < Placement::Local
+            {
+                let wire = done.into_wire();
+                (result, done) = (wire.encode_to_vec().into(), Done::from_wire(&context, wire)?);
             }
             let epoch = snapshot.epoch();
             self.pin_fields(&mut changes, is_strong, conflicts, last_attempt);
@@ -172,7 +178,7 @@ impl Redis {
             // After a mode switch, the write gets `MODE_CHANGED`.
             let committed = match id {
                 Some(id) => {
-                    let records = vec![JobRecord { id: id.clone(), result: Bytes::new() }];
+                    let records = vec![JobRecord { id: id.clone(), result }];
                     let commit = (epoch, request_id.unwrap_or_else(|| self.store.new_request_id()));
                     let context = context.for_commit(deadline);
                     self.store.commit_jobs(&context, shard, write, records, commit).await
@@ -185,20 +191,19 @@ impl Redis {
             };
             let was_outdated = committed.as_ref().is_err_and(is_outdated);
             if commit_succeeded(committed)? {
-                self.set_arrival(&mut done);
                 return Ok(done);
             }
             // A switch or a split is not contention, and the region has already waited for it.
             if was_outdated && Instant::now() < self.last_start(deadline) {
                 continue;
             }
-            drop(ticket);
             self.jobs.repeated.fetch_add(1, Relaxed);
-            (conflicts, last_attempt, last_read) = (conflicts + 1, began.elapsed(), read);
+            (conflicts, last_attempt) = (conflicts + 1, began.elapsed());
+            tickets.note_conflict(job, Scope { max_delay: protection(last_attempt), ..read });
             let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());
             if job.is_optional
                 || Instant::now() + pause >= self.last_start(deadline)
-                || self.may_move_to_leader(client)
+                || self.may_move_to_leader(client, job)
             {
                 return Err(too_contended());
             }
@@ -206,23 +211,10 @@ impl Redis {
         }
     }
 
-    /// Waits for the earlier writes of a job's keys, and of those that its last attempt has read.
-    async fn await_ticket(
-        &self,
-        shard: &ShardRef,
-        job: &Job,
-        mut scope: Scope,
-        (last_attempt, deadline): (Duration, Instant),
-    ) -> Result<Ticket, Error> {
-        scope.keys.extend(job.used_keys());
-        scope.max_delay = protection(last_attempt);
-        let ticket = self.store.take_ticket(shard, Role::Alone, scope);
-        ticket.wait(self.last_start(deadline)).await.then_some(ticket).ok_or_else(too_contended)
-    }
-
     /// Whether another store orders the shard's writes, and a job that has had a conflict may be sent there.
-    pub(super) fn may_move_to_leader(&self, client: &Client) -> bool {
-        !client.context.is_forwarded
+    pub(super) fn may_move_to_leader(&self, client: &Client, job: &Job) -> bool {
+        !job.is_optional
+            && Instant::now() < self.last_start(self.deadline_of(client))
             && !self.store.is_eventual(&client.shard)
             && self.store.check_leader(&client.shard).is_err()
     }

@@ -3,7 +3,7 @@
 //! The job travels with its caller's grants and its scripts. Admission, the rate quota, metrics and the audit log stay
 //! on the client's store.
 //!
-//! Invariant: a job that may write is sent again only if it was certainly not applied.
+//! Invariant: a job that may write is sent again only if it was certainly not applied, or if its commit records its id.
 
 use super::client::Client;
 use super::errors::is_contended;
@@ -30,6 +30,7 @@ use rdb_request::operation::Operation;
 use rdb_request::shard::ShardRef;
 use rdb_runtime::error::Error;
 use rdb_types::Reason;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -37,14 +38,24 @@ use tokio::time::Instant;
 /// The commands that are in no table, because clients cannot call them.
 static INTERNAL: [&Command; 5] = [&load::LOAD, &EDIT, &EDIT_KEY, &across::READ, &across::WRITE];
 
-/// The arguments with which a command gives the same reply on a store that has other scripts.
-fn portable_arguments(client: &Client, command: &Command, args: &Args) -> Arguments {
+/// The arguments with which a command gives the same reply on a store that has other scripts. `sent` has the digests of the
+/// scripts that earlier commands load there.
+fn portable_arguments(
+    client: &Client,
+    command: &Command,
+    args: &Args,
+    sent: &mut BTreeSet<Bytes>,
+) -> Arguments {
     let (scripts, mut arguments) = (client.server.scripts(), args.clone());
     arguments[0] = command.name.into();
     if command.name.starts_with("evalsha") {
+        if sent.contains(&args[1]) {
+            return Arguments { arguments };
+        }
         // No store knows the empty digest.
         arguments[1] = Bytes::new();
         if let Some(source) = scripts.find(&args[1]) {
+            sent.insert(args[1].clone());
             (arguments[0], arguments[1]) = (command.name.replace("evalsha", "eval").into(), source);
         }
     } else if command.is_script() {
@@ -64,13 +75,26 @@ impl Redis {
         let (key, job, sent_as) = (job.first_key().unwrap_or_default(), &job, &sent_as);
         let run = |at: ShardRef| async move {
             if at == client.shard {
-                return self.run_at_replica(client, job, sent_as).await;
+                return self.run_in_place(client, job, sent_as).await;
             }
             job.check_group(self, client, &at)?;
-            Box::pin(self.run_at_replica(&Client { shard: at, ..client.clone() }, job, sent_as))
-                .await
+            Box::pin(self.run_in_place(&Client { shard: at, ..client.clone() }, job, sent_as)).await
         };
         at_key(self.store.map(), (&client.shard, &key), self.deadline_of(client), run).await
+    }
+
+    async fn run_in_place(
+        self: &Arc<Self>,
+        client: &Client,
+        job: &Arc<Job>,
+        sent_as: &Option<Bytes>,
+    ) -> Result<Done, Error> {
+        match self.run_at_replica(client, job, sent_as).await {
+            Err(error) if is_contended(&error) && self.may_move_to_leader(client, job) => {
+                Box::pin(self.run_at_leader(client, job, sent_as.clone())).await
+            }
+            result => result,
+        }
     }
 
     async fn run_at_replica(
@@ -80,15 +104,8 @@ impl Redis {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         let here = || self.run_here(client, job, sent_as.clone());
-        let has_time = || Instant::now() < self.last_start(self.deadline_of(client));
-        match try_here(self.store.map(), &client.shard, &here).await {
-            Some(Err(error))
-                if is_contended(&error)
-                    && !job.is_optional
-                    && has_time()
-                    && self.may_move_to_leader(client) => {}
-            Some(result) => return result,
-            None => {}
+        if let Some(result) = try_here(self.store.map(), &client.shard, &here).await {
+            return result;
         }
         let started = Instant::now();
         match Box::pin(self.run_remotely(client, job, sent_as.clone())).await {
@@ -106,6 +123,33 @@ impl Redis {
                 result
             }
         }
+    }
+
+    /// Runs a job where no other write can pass it. If the leader or the mode changes meanwhile, the job starts over here.
+    async fn run_at_leader(
+        self: &Arc<Self>,
+        client: &Client,
+        job: &Arc<Job>,
+        sent_as: Option<Bytes>,
+    ) -> Result<Done, Error> {
+        let sent_as = sent_as.or_else(|| Some(self.store.new_request_id()));
+        let (sent, mut doubt) = (Job { is_for_leader: true, ..Job::clone(job) }, None);
+        let may_move = |error: &Error| is_contended(error) && self.may_move_to_leader(client, job);
+        let result = loop {
+            match self.run_remotely(client, &sent, sent_as.clone()).await {
+                // Without its kind, the error cannot send the job to another shard, where it would have no id.
+                Err(error) if error.is_unknown() => doubt = Some(Error { kind: None, ..error }),
+                Err(error) if error.is_transient() || error.reason == Reason::ModeChanged => {}
+                // That store has lost its leadership.
+                Err(error) if may_move(&error) => {}
+                result => break result,
+            }
+            match self.run_at_replica(client, job, &sent_as).await {
+                Err(error) if may_move(&error) => {}
+                result => break result,
+            }
+        };
+        result.map_err(|error| doubt.unwrap_or(error))
     }
 
     async fn run_here(
@@ -133,12 +177,15 @@ impl Redis {
         let deadline = policy.deadline;
         let (commands, watched) = (job.commands.iter(), job.watched.iter());
         let may_write = commands.clone().any(|(command, _)| command.writes);
+        let mut scripts = BTreeSet::new();
         let sent = raft::Job {
             is_resent: sent_as.is_some(),
             id: sent_as
                 .or_else(|| may_write.then(|| self.store.new_request_id()))
                 .unwrap_or_default(),
-            commands: commands.map(|(it, args)| portable_arguments(client, it, args)).collect(),
+            commands: commands
+                .map(|(it, args)| portable_arguments(client, it, args, &mut scripts))
+                .collect(),
             watched: watched.map(|(key, mark)| Watched { key: key.clone(), mark: *mark }).collect(),
             caller: caller.to_wire(),
             timeout_ms: deadline.saturating_duration_since(Instant::now()).as_millis() as u64,
@@ -151,7 +198,8 @@ impl Redis {
             ..raft::Job::default()
         };
         let (is_optional, request_id) = (job.is_optional, job.request_id.clone());
-        let request = LocalJob { job: Some(sent), is_optional, request_id };
+        let request =
+            LocalJob { job: Some(sent), is_optional, request_id, is_for_leader: job.is_for_leader };
         let has_script = job.commands.iter().any(|(command, _)| command.is_script());
         let grace = if has_script { self.store.settings().script_timeout } else { Duration::ZERO };
         let until = deadline + ANSWER_GRACE + grace.min(MAX_TIMEOUT);
@@ -184,6 +232,9 @@ impl Redis {
         deadline: Instant,
     ) -> Pending<'a, JobResult> {
         Box::pin(async move {
+            if request.is_for_leader && !self.store.is_eventual(shard) {
+                self.store.check_leader(shard)?;
+            }
             let sent = request.job.unwrap_or_default();
             let mut job = Job {
                 owned: None,
@@ -192,6 +243,7 @@ impl Redis {
                 commands: Vec::with_capacity(sent.commands.len()),
                 watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
                 is_optional: request.is_optional,
+                is_for_leader: request.is_for_leader,
                 is_transaction: false,
                 may_block: sent.may_block,
                 is_monitored: sent.is_monitored,

@@ -97,9 +97,13 @@ impl Redis {
         self.jobs.turns.shards.lock().get(shard).is_some_and(|it| it.queues.has_turn(waiter))
     }
 
-    pub(super) fn take_turn(self: &Arc<Self>, waiter: WaiterId, queued: Queued) {
+    /// Returns false if the job must wait for those of earlier turns.
+    pub(super) fn take_turn(self: &Arc<Self>, waiter: WaiterId, queued: Queued) -> bool {
         let work = queued.work.clone();
-        self.with_queues(&work.shard, |it| it.queues.arrive(waiter, queued));
+        self.with_queues(&work.shard, |it| {
+            it.queues.arrive(waiter, queued);
+            !it.queues.released.is_empty()
+        })
     }
 
     /// Removes a waiter that has been served, without waiting for its store to do so.

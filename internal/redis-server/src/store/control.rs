@@ -122,7 +122,7 @@ pub trait Administration {
         change: UserChange,
     ) -> Pending<'a, Vec<raft::TokenRow>>;
 
-    /// The values of the mapped directives that [`Settings`] lacks.
+    /// The values of the mapped directives that [`super::Settings`] lacks.
     fn directives(&self) -> Vec<(&'static str, String)>;
 
     /// Changes all of these settings of this store, or none.

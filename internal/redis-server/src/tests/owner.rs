@@ -30,6 +30,12 @@ async fn a_job_and_the_plain_writes_of_its_key_take_turns_and_other_keys_pass_th
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_job_that_reads_nothing_neither_waits_nor_is_waited_for() {
+    let (_, waits) = distant().await.staggered(&["SET k 1", "MSET k 2", "SET k 3"]).await;
+    assert_eq!(waits, [1; 3]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_batch_does_not_read_a_layer_that_a_plain_write_has_overwritten() {
     let server = distant().await;
     let (replies, _) = server.staggered(&["GETSET n 1", "SET n 5", "INCRBYFLOAT n 1"]).await;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use rdb_proto::raft::OriginRun;
+use rdb_request::context::MAX_TIMEOUT;
 use rdb_request::order::{Role, Scope, Ticket};
 use rdb_runtime::tasks;
 use rdb_types::element::user_key;
@@ -15,8 +16,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The pushes behind one that waits for Redis jobs, with their tickets and deadlines. A task serves them while there are any.
-pub(super) type WaitingPushes = Mutex<VecDeque<(Job, Arc<[Ticket]>, Instant)>>;
+/// The pushes from the first that waits for Redis jobs. A task serves them while there are any.
+pub(super) type WaitingPushes = Mutex<VecDeque<Waiting>>;
+
+pub(super) struct Waiting {
+    job: Job,
+    tickets: Arc<[Ticket]>,
+    /// Whether it or an earlier one waits for a long job.
+    is_late: bool,
+}
 
 /// The key of an `OriginEntry`. Decoding the rest would allocate.
 #[derive(Message)]
@@ -38,32 +46,29 @@ impl Shared {
     }
 
     /// Queues a push. If the writer's queue is full, the job gets an error.
-    pub(super) fn queue_push(
-        self: &Arc<Self>,
-        job: Job,
-        tickets: &Arc<[Ticket]>,
-        deadline: Instant,
-    ) {
+    pub(super) fn queue_push(self: &Arc<Self>, job: Job, tickets: &Arc<[Ticket]>) {
         let mut waiting = self.waiting_pushes.lock();
         if waiting.is_empty() {
             if tickets.iter().all(Ticket::is_due) {
                 return self.send_push(job);
             }
-            tasks::spawn_vital(self.clone().release_pushes(tickets.clone(), deadline));
+            tasks::spawn_vital(self.clone().release_pushes(tickets.clone()));
         }
-        waiting.push_back((job, tickets.clone(), deadline));
+        let is_late = Ticket::join(tickets, waiting.back().is_some_and(|it| it.is_late));
+        waiting.push_back(Waiting { job, tickets: tickets.clone(), is_late });
     }
 
-    /// Takes the tickets and the deadline of the first waiting push.
-    async fn release_pushes(self: Arc<Self>, mut tickets: Arc<[Ticket]>, mut deadline: Instant) {
+    /// Takes the tickets of the first waiting push.
+    async fn release_pushes(self: Arc<Self>, mut tickets: Arc<[Ticket]>) {
         loop {
             for ticket in tickets.iter() {
-                ticket.pass(deadline).await;
+                // A push is sent again if it times out, so it waits for as long as the job asks.
+                ticket.wait(Instant::now() + MAX_TIMEOUT).await;
             }
             let mut waiting = self.waiting_pushes.lock();
-            waiting.pop_front().into_iter().for_each(|(job, ..)| self.send_push(job));
+            waiting.pop_front().into_iter().for_each(|it| self.send_push(it.job));
             let Some(next) = waiting.front() else { return };
-            (tickets, deadline) = (next.1.clone(), next.2);
+            tickets = next.tickets.clone();
         }
     }
 

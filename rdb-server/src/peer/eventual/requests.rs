@@ -29,7 +29,6 @@ impl Eventual {
         &self,
         from: StoreId,
         request: peer_request::Body,
-        deadline: tokio::time::Instant,
     ) -> Result<
         futures::future::BoxFuture<'static, Result<peer_response::Body, Error>>,
         peer_request::Body,
@@ -58,7 +57,7 @@ impl Eventual {
                     reply,
                     _permit: Some(permit),
                 });
-                let sent = job.map(|job| shared.queue_push(job, &tickets, deadline));
+                let sent = job.map(|job| shared.queue_push(job, &tickets));
                 Ok(Box::pin(async move {
                     let _tickets = tickets;
                     sent.ok_or_else(overloaded)?;

@@ -104,6 +104,11 @@ impl Cluster {
         cluster
     }
 
+    fn send(&self, store: usize, line: &'static str) -> tokio::task::JoinHandle<Vec<Reply>> {
+        let api = self.stores[store].process().unwrap().api.clone();
+        tokio::spawn(async move { rdb_sim::resp::run_job(&api, "default", line).await.unwrap() })
+    }
+
     async fn strong(&self, store: usize, command: &str) -> Reply {
         let process = self.stores[store].process().unwrap();
         process
@@ -181,4 +186,43 @@ async fn a_large_rename_evicts_nothing() {
     cluster.redis(1, "RENAME from to").await.unwrap();
     cluster.until_lengths("to", FIELDS).await;
     assert_eq!(cluster.redis(0, "EXISTS volatile").await, Ok(Reply::Integer(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_has_moved_to_the_leader_is_applied_once_if_that_crashes() {
+    let mut cluster = Cluster::strong_and_distant().await;
+    // The job has a conflict on its follower, and then moves. The crashes fall before, within and after its commit there.
+    for (round, after_ms) in (1..).zip((100..400).step_by(30)) {
+        let leader = cluster.leader().await;
+        let job = cluster.send((leader + 1) % 3, "INCR jobs; INCR busy; READONLY");
+        let writer = async {
+            loop {
+                cluster.strong(leader, "INCR busy").await;
+            }
+        };
+        let _ = tokio::time::timeout(Duration::from_millis(after_ms), writer).await;
+        cluster.stores[leader].crash(&cluster.network, &Trace::new(false), None).await;
+        assert_eq!(job.await.unwrap()[0], Reply::Integer(round), "{after_ms} ms");
+        cluster.launch(leader);
+        sleep(Duration::from_secs(3)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_runs_alone_between_two_turns_does_not_stall_the_waiters() {
+    let cluster = Cluster::strong_and_distant().await;
+    let (leader, mut waiters) = (cluster.leader().await, Vec::new());
+    // The second waiter's job arrives a round trip before that of the first.
+    for store in [(leader + 1) % 3, leader] {
+        waiters.push(cluster.send(store, "BLPOP q 0"));
+        sleep(Duration::from_millis(500)).await;
+    }
+    cluster.strong(leader, "RPUSH q 1 2").await;
+    sleep(Duration::from_millis(10)).await;
+    let began = Instant::now();
+    cluster.strong(leader, "RPUSH q 3; READONLY").await;
+    for (waiter, element) in waiters.into_iter().zip(["1", "2"]) {
+        assert_eq!(waiter.await.unwrap(), [Reply::bulks(["q".into(), element.into()])]);
+    }
+    assert!(began.elapsed().as_millis() < 500, "{:?}", began.elapsed());
 }

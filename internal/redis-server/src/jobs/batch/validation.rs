@@ -3,7 +3,7 @@
 use super::{Batch, Overlap, SHORT_ARGUMENTS, read_snapshot};
 use crate::jobs::errors::{commit_succeeded, is_outdated, too_contended, too_late};
 use crate::jobs::layers::{Layer, LayerSlot};
-use crate::jobs::limits::{BATCH_CONFLICTS, is_starving};
+use crate::jobs::limits::{BATCH_CONFLICTS, is_starving, protection};
 use crate::jobs::storage::{Form, commit_of, from_abort, read_by};
 use crate::jobs::work::Queued;
 use crate::store::Snapshot;
@@ -95,7 +95,7 @@ impl Batch {
         let bytes =
             changes.written_bytes() + records.iter().map(|it| it.result.len()).sum::<usize>();
         let _charge = self.reservation.account.charge(bytes);
-        let read = read_by(changes);
+        let mut read = read_by(changes);
         let used_keys = changes.reads.len()
             + changes.listings.values().map(|it| it.count as usize).sum::<usize>();
         let context = RequestContext::forwarded(deadline).with_positions(Arc::default());
@@ -123,14 +123,21 @@ impl Batch {
         }
         (self.conflicts, self.needs_barrier) = (self.conflicts + 1, true);
         self.redis.jobs.owners.note_conflict(shard);
-        if Instant::now() >= self.redis.last_start(deadline)
-            || (!self.is_alone && self.conflicts >= BATCH_CONFLICTS)
+        let now = Instant::now();
+        if now >= self.redis.last_start(deadline)
+            || (self.alone.is_none() && self.conflicts >= BATCH_CONFLICTS)
         {
             return Err(too_contended());
         }
-        self.is_starving |= self.is_alone && is_starving(self.conflicts, used_keys);
+        self.last_attempt = now - self.attempt_began;
+        self.is_starving |= self.alone.is_some() && is_starving(self.conflicts, used_keys);
+        read.max_delay =
+            if self.is_starving { deadline - now } else { protection(self.last_attempt) };
         // A script may have read keys that it did not name.
-        (self.ticket, self.last_read) = (None, read);
+        match &mut self.alone {
+            Some(tickets) => tickets.note_conflict(&self.jobs[0].work.job, read),
+            None => (self.ticket, self.last_read) = (None, read),
+        }
         Ok(false)
     }
 
