@@ -65,7 +65,7 @@ pub struct Redis {
     monitors: resp::Monitors,
     feeds: feeds::Feeds,
     arrivals: resp::Arrivals,
-    pipelines: resp::Pipelines,
+    intake: Arc<resp::IntakeBudget>,
     /// The values that `CONFIG SET` has given to needless directives.
     needless: parking_lot::Mutex<std::collections::BTreeMap<&'static str, String>>,
     /// Cancelled by `SHUTDOWN`. Unset unless the process obeys that.
@@ -86,6 +86,7 @@ impl Redis {
         clients: Arc<Clients>,
     ) -> Arc<Redis> {
         let jobs = jobs::Jobs::default();
+        let intake = Arc::new(resp::IntakeBudget::new(buffers.budget()));
         Arc::new(Redis {
             store_id,
             control: store.clone(),
@@ -102,7 +103,7 @@ impl Redis {
             monitors: Default::default(),
             feeds: Default::default(),
             arrivals: Default::default(),
-            pipelines: Default::default(),
+            intake,
             needless: Default::default(),
             shutdown: Default::default(),
             saves_at_exit: Default::default(),

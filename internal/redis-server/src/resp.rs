@@ -50,7 +50,7 @@ mod wait;
 
 pub(crate) use arrivals::Arrivals;
 pub(crate) use databases::known as known_databases;
-pub(crate) use intake::Pipelines;
+pub(crate) use intake::IntakeBudget;
 pub(crate) use monitor::Monitors;
 pub(crate) use stats::Stats;
 

@@ -1,6 +1,7 @@
 //! Runs the whole Redis server on a map.
 
 mod ahead;
+mod intake;
 mod map;
 mod owner;
 mod store;
@@ -100,28 +101,6 @@ async fn concurrent_jobs_share_a_commit() {
     futures::future::try_join_all((0..20).map(increment)).await.unwrap();
     let map = store.map.borrow();
     assert_eq!((map.commits, &map.keys[&b"n"[..]].value[..]), (1, &b"20"[..]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn long_pipelines_of_writes_take_turns_and_other_pipelines_pass_them() {
-    let Server { store, redis, .. } = Server::start().await;
-    *store.commit_delay.lock() = Duration::from_secs(1);
-    let started = Instant::now();
-    let send = async |(command, count, reply): (&str, usize, &str)| {
-        let mut stream = redis.connect(Permits::new(1));
-        stream.write_all(format!("{command}\r\n").repeat(count).as_bytes()).await.unwrap();
-        let mut lines = BufReader::new(stream).lines();
-        for _ in 0..count {
-            assert_eq!(lines.next_line().await.unwrap().unwrap(), reply);
-        }
-        started.elapsed().as_secs()
-    };
-    let others = [("SET k v", 16, "+OK"), ("GET none", 500, "$-1"), ("PING", 500, "+PONG")];
-    let all = [("SET k v", 500, "+OK"); 18].into_iter().chain(others);
-    let mut seconds = futures::future::join_all(all.map(send)).await;
-    assert_eq!(seconds.split_off(18), [1, 0, 0]);
-    seconds.sort_unstable();
-    assert_eq!(seconds, [[1; 6], [2; 6], [3; 6]].concat(), "six fit in 3/4 of the queue");
 }
 
 #[tokio::test]

@@ -28,15 +28,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// The minimum budget, which holds the largest Redis reply.
 const MIN_BUDGET_BYTES: u64 = 64 << 20;
 const MAX_BUDGET_BYTES: u64 = 256 << 20;
-/// Large Redis commands take the budget divided by this, which leaves them enough of it to run.
-const TURNS_DIVISOR: usize = 4;
 /// A response up to this size is always admitted, and a connection that holds no more is never closed.
 pub const SMALL_BYTES: usize = 16 << 10;
 /// A connection is stalled if it has not drained a quarter of what it holds in this time.
@@ -67,8 +64,6 @@ pub struct ClientBuffers {
     reserving: Mutex<()>,
     /// When a client last read a part of a large reply.
     drained_at: Mutex<Option<Instant>>,
-    /// See [`Account::wait_for_turn`]. A permit is a byte.
-    turns: Arc<Semaphore>,
     /// The separate budget for requests that are still arriving.
     pub receiving: ReceiveBudget,
 }
@@ -89,9 +84,13 @@ impl ClientBuffers {
             registry: Mutex::default(),
             reserving: Mutex::default(),
             drained_at: Mutex::default(),
-            turns: Arc::new(Semaphore::new(budget / TURNS_DIVISOR)),
             receiving: ReceiveBudget::new(budget),
         })
+    }
+
+    /// The bytes that all connections may hold.
+    pub fn budget(&self) -> usize {
+        self.budget
     }
 
     /// Opens the account of a new connection.
@@ -222,13 +221,6 @@ impl Account {
     /// Whether all connections together hold an eighth of the budget.
     pub fn is_contended(&self) -> bool {
         self.buffers.total.load(Ordering::Relaxed) >= self.buffers.budget / 8
-    }
-
-    /// Waits, in the order of arrival, until the connection may read and run a large Redis command.
-    pub async fn wait_for_turn(self: Arc<Self>, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let _pause = self.pause();
-        let bytes = bytes.min(self.buffers.budget / TURNS_DIVISOR);
-        self.buffers.turns.clone().acquire_many_owned(bytes as u32).await.ok()
     }
 
     /// Decides whether a read response of this size may be buffered.

@@ -62,6 +62,11 @@ impl MachineClock {
         state.drift_ppm = ppm;
     }
 
+    /// The time that it shows, in milliseconds since the Unix epoch.
+    pub fn wall_ms(&self) -> u64 {
+        self.state.lock().wall_ms()
+    }
+
     /// Reboots the machine after a power loss, which resets its uptime.
     pub fn restart(&self) {
         let mut state = self.state.lock();

@@ -29,7 +29,7 @@ pub enum Feature {
     Grpc,
     /// The cluster forms with `--store-id auto`, under crashes and lost volumes.
     AutoIds,
-    /// Pages, chunks, uploads, sweeps, the work of a tick and the tiers of jobs are up to 512 times smaller.
+    /// Pages, chunks, uploads, sweeps, the work of a tick and the limits of short jobs are up to 512 times smaller.
     Thresholds,
     /// Clients need tokens.
     Tokens,

@@ -47,7 +47,7 @@ pub struct SimStore {
     pub(crate) uses_journal: bool,
     /// Whether it treats some small Redis writes like large ones.
     pub defers_rows: bool,
-    /// Whether its pages, chunks and tiers of jobs are small.
+    /// Whether its pages, chunks and limits of short jobs are small.
     pub(crate) has_small_thresholds: bool,
     /// Whether it notices a slow disk.
     pub watches_disk: bool,

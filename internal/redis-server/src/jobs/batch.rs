@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //!
-//! - A job that fails in company is rolled back and moved, so it affects no other job, and no other job causes its error.
+//! - A job that fails in company is rolled back and runs again as a long job, so it affects no other job, and no other job causes its error.
 //! - A result is sent only after the commit, or after a snapshot behind a read barrier has confirmed the reads.
 
 mod validation;
@@ -21,12 +21,11 @@ use super::job::Job;
 use super::layers::{LayerSlot, Layers};
 use super::limits::{JOB_TIME, first_delay};
 use super::tickets::Tickets;
-use super::work::{Queued, failed, moved};
+use super::work::{Queued, SMALL, failed};
 use crate::Redis;
 use crate::reservation::Reservation;
 use crate::store::Snapshot;
 use rdb_diagnostics::timeline::{Phase, Timing};
-use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_redis::changes::Changes;
 use rdb_request::admitted::Demand;
@@ -203,14 +202,14 @@ impl Batch {
         if error.is_unknown() {
             failed(&error)
         } else if error.is_denial() {
-            moved(Placement::Local, 0)
+            Answer::Declined(SMALL)
         } else if error.is_transient()
             || rdb_request::locate::is_out_of_range(&error)
             || self.alone.is_some()
         {
             failed(&error.outcome(Outcome::NotApplied))
         } else {
-            moved(Placement::Alone, 0)
+            Answer::Long(SMALL)
         }
     }
 
@@ -222,7 +221,7 @@ impl Batch {
         let layers = Vec::from_iter(slots.iter().flatten().filter_map(|it| it.lock().clone()));
         let snapshot = redis.store.leader_snapshot(shard, self.needs_barrier, deadline).await?;
         if !snapshot.exists() {
-            self.jobs.drain(..).for_each(|queued| queued.answer(moved(Placement::Local, 0)));
+            self.jobs.drain(..).for_each(|queued| queued.answer(Answer::Declined(SMALL)));
             return Ok(());
         }
         let is_strong = snapshot.is_strong();

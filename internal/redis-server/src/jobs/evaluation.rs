@@ -4,16 +4,15 @@ use super::client::Host;
 use super::errors::too_late;
 use super::job::{self, Done, Setting};
 use super::layers::Layers;
-use super::limits::{JOB_TIME, LINKED_RESULT_BYTES, MAX_JOB_BYTES, is_full, placement_for};
+use super::limits::{JOB_TIME, LINKED_RESULT_BYTES, MAX_JOB_BYTES, is_full, misfit};
 use super::storage::{JobBudget, to_abort};
-use super::work::{Work, failed, moved, outgrown};
+use super::work::{SMALL, Work, failed};
 use crate::reservation::Reservation;
 use crate::store::Snapshot;
 use bytes::Bytes;
 use prost::Message;
 use rdb_proto::raft::JobResult;
-use rdb_proto::raft::job::Placement;
-use rdb_proto::raft::job_outcome::Outcome as Answer;
+use rdb_proto::raft::job_outcome::{Outcome as Answer, Size};
 use rdb_redis::changes::{Changes, Read};
 use rdb_redis::reply::{Abort, Reply};
 use rdb_redis::storage::{Budget, MAX_BYTES};
@@ -71,19 +70,20 @@ impl Evaluation<'_> {
                 }
                 // Its store then starts with the reservation that a large script needs.
                 _ if error.metadata.contains_key(OVERSIZED) => {
-                    Verdict::Final(moved(Placement::Local, MAX_BYTES))
+                    Verdict::Final(Answer::Declined(Size {
+                        result_bytes: MAX_BYTES as u64,
+                        ..SMALL
+                    }))
                 }
                 // A job that runs by itself waits for a switch that has begun.
-                _ if error.reason == Reason::WrongMode => {
-                    Verdict::Final(moved(Placement::Local, 0))
-                }
+                _ if error.reason == Reason::WrongMode => Verdict::Final(Answer::Declined(SMALL)),
                 true => Verdict::Failed(error),
-                false if error.is_denial() => Verdict::Final(moved(Placement::Local, 0)),
+                false if error.is_denial() => Verdict::Final(Answer::Declined(SMALL)),
                 // A disk error does not entitle a job to the longer timeout of a large one.
                 false if matches!(error.reason, Reason::NotReady | Reason::Corruption) => {
-                    Verdict::Final(moved(Placement::Alone, 0))
+                    Verdict::Final(Answer::Long(SMALL))
                 }
-                false => Verdict::Final(outgrown(Placement::Alone, 0)),
+                false => Verdict::Final(Answer::Long(Size { is_large: true, ..SMALL })),
             });
             if let Verdict::Tentative(result) | Verdict::Final(Answer::Result(result)) = &verdict {
                 result_bytes += result.encoded_len();
@@ -138,17 +138,18 @@ impl Evaluation<'_> {
             return Ok(unlinked("the replies are too large for a linked job"));
         }
         // Encoding copies the replies, which the reservation does not cover if they are too large to travel.
+        let mut result = JobResult::default();
         if result_bytes <= MAX_JOB_BYTES {
-            let result = done.into_wire();
+            result = done.into_wire();
             result_bytes = result.encoded_len();
-            if placement_for(result_bytes, written) <= work.placement {
-                return Ok(Verdict::Tentative(result));
-            }
         }
+        let Some(answer) = misfit(result_bytes, written, work.is_long, work.is_shared) else {
+            return Ok(Verdict::Tentative(result));
+        };
         if !is_behind_others {
             self.changes.roll_back();
         }
-        Ok(Verdict::Final(outgrown(placement_for(result_bytes, written), result_bytes)))
+        Ok(Verdict::Final(answer))
     }
 
     fn evaluate(&mut self, work: &Work) -> Result<Done, Error> {

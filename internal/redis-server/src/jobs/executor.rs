@@ -8,13 +8,12 @@ use super::batch::Batch;
 use super::errors::too_contended;
 use super::forward::LeaderForm;
 use super::owner::Item;
-use super::work::{Queued, Work, failed, moved};
+use super::work::{Queued, SMALL, Work, failed};
 use crate::Redis;
 use crate::store::Pending;
 use futures::future::join_all;
 use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase, Phases};
-use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, JobOutcome, RunJobs, RunJobsReply};
 use rdb_request::admission::AdmissionPermit;
@@ -46,11 +45,12 @@ impl Redis {
         Box::pin(async move {
             let shard = &ShardRef::from_wire(&request.namespace);
             let _admitted = self.admit_jobs(shard, request.jobs.len(), request.encoded_len())?;
+            let is_shared = request.is_shared;
             let run = |job: raft::Job| async move {
-                outcome_of(match Work::decode(from, shard, mode, job) {
+                outcome_of(match Work::decode(from, shard, mode, is_shared, job) {
                     Ok(work) => self.run_work(work).await,
                     // The sender runs it itself, and reports what is wrong with it.
-                    Err(_) => (moved(Placement::Local, 0), Phases::default()),
+                    Err(_) => (Answer::Declined(SMALL), Phases::default()),
                 })
             };
             let outcomes = join_all(request.jobs.into_iter().map(run)).await;
@@ -76,7 +76,8 @@ impl Redis {
             is_resent: form.job.is_resent,
             follows: form.job.follows.clone(),
             from: self.store_id,
-            placement: form.job.placement(),
+            is_long: form.job.is_long,
+            is_shared: false,
             deadline: Instant::now() + Duration::from_millis(form.job.timeout_ms),
         };
         let outcome = outcome_of(self.run_work(work).await);
@@ -114,12 +115,12 @@ impl Redis {
         let (answer, answered) = timeline::channel();
         let (waiter, work) = (work.job.waiter, Arc::new(work));
         let queued = Queued { work: work.clone(), answer, number: 0 };
-        let _ticket = match work.placement {
-            Placement::Alone => {
+        let _ticket = match work.is_long {
+            true => {
                 self.tasks.enter(Box::pin(Batch::alone(self, queued).run())).await;
                 None
             }
-            _ => self.pass_to_owner(queued).await,
+            false => self.pass_to_owner(queued).await,
         };
         let unanswered = || (failed(&rdb_request::retry::no_answer()), Phases::default());
         let (answer, phases) = answered.receive_with_phases().await.unwrap_or_else(unanswered);
@@ -135,8 +136,8 @@ impl Redis {
         let ticket =
             self.store.take_ticket(&work.shard, Role::Job, Scope::of(work.job.named_keys()));
         if !ticket.is_due() {
-            if work.placement == Placement::Shared {
-                queued.answer(moved(Placement::Separate, 0));
+            if work.is_shared {
+                queued.answer(Answer::Unshared(SMALL));
                 return None;
             }
             if !ticket.wait(self.last_start(work.deadline)).await {

@@ -8,12 +8,12 @@
 
 use super::client::Client;
 use super::job::{Done, Job};
-use super::limits::{LARGE_JOB_TIMEOUTS, MAX_JOB_BYTES, SHARED_BYTES};
+use super::limits::{BATCH_BYTES, LARGE_JOB_TIMEOUTS, MAX_JOB_BYTES};
 use crate::Redis;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{self, Phase, Timing};
-use rdb_proto::raft::job::{Placement, Watched};
-use rdb_proto::raft::job_outcome::Outcome as Answer;
+use rdb_proto::raft::job::Watched;
+use rdb_proto::raft::job_outcome::{Outcome as Answer, Size};
 use rdb_proto::raft::{self, Arguments};
 use rdb_redis::command::{Command, Handler};
 use rdb_request::access::Principal;
@@ -45,6 +45,8 @@ pub(super) struct LeaderForm {
     key: Bytes,
     turn_in: Option<ShardRef>,
     is_bound_to_shard: bool,
+    /// Whether the leader has asked for a message of its own.
+    pub(super) is_unshared: bool,
     /// Added to the client's deadline, once the job has turned out to be large.
     extra_time: Duration,
 }
@@ -107,6 +109,7 @@ impl LeaderForm {
             key: job.first_key().unwrap_or_default(),
             turn_in: job.turn_in.clone(),
             is_bound_to_shard: job.is_optional && !client.shard.is_whole(),
+            is_unshared: false,
             extra_time: Duration::ZERO,
         })
     }
@@ -167,16 +170,6 @@ impl LeaderForm {
             self.parsed.commands.iter().flat_map(|(_, args)| args).map(|it| it.len() + 8);
         arguments.chain(self.parsed.watched.keys().map(|it| it.len() + 64)).sum()
     }
-
-    /// Moves a job that would delay the others in its message.
-    fn place(&mut self) {
-        let least = match self.bytes() {
-            bytes if bytes > MAX_JOB_BYTES => Placement::Local,
-            bytes if bytes > SHARED_BYTES || self.job.waiter != 0 => Placement::Separate,
-            _ => Placement::Shared,
-        };
-        self.job.set_placement(self.job.placement().max(least));
-    }
 }
 
 impl Redis {
@@ -200,9 +193,6 @@ impl Redis {
             Some(link) => (link.id.clone(), link.follows.clone()),
             None => (self.store.new_request_id(), Bytes::new()),
         };
-        if client.context.caller == Caller::Resp && form.bytes() > MAX_JOB_BYTES {
-            form.extra_time = (LARGE_JOB_TIMEOUTS - 1) * self.store.settings().request_timeout;
-        }
         let started = Instant::now();
         let (asked, earlier) = (self.ask_until_known(client, &mut form).await, form.earlier());
         let result = match asked.transpose() {
@@ -227,6 +217,15 @@ impl Redis {
         result.map_err(|error| earlier.conclude(error))
     }
 
+    /// Gives a Redis client's large job more time, once, and returns that time. Other callers choose their own deadline.
+    fn extend(&self, client: &Client, form: &mut LeaderForm) -> Duration {
+        if client.context.caller != Caller::Resp {
+            return Duration::ZERO;
+        }
+        let extra = (LARGE_JOB_TIMEOUTS - 1) * self.store.settings().request_timeout;
+        extra.saturating_sub(std::mem::replace(&mut form.extra_time, extra))
+    }
+
     /// Returns `None` if the job must run on this store.
     async fn ask_until_known(
         self: &Arc<Self>,
@@ -238,19 +237,26 @@ impl Redis {
         let Admitted { caller, policy, .. } = self.store.admit(context, demand).await?;
         let mut deadline = policy.deadline;
         form.caller = caller.clone();
-        let mut backoff = Backoff::until(deadline);
+        // An attempt among short jobs would only make it travel twice.
+        let is_large = form.bytes() > BATCH_BYTES;
+        form.job.is_long = is_large;
+        if is_large {
+            deadline += self.extend(client, form);
+        }
+        let (mut backoff, mut is_declined) = (Backoff::until(deadline), false);
         loop {
             // In another shard, a waiter would pass those that are queued there.
             let turn_in = form.turn_in.clone().filter(|_| !form.job.is_resent);
             let shard = &turn_in.unwrap_or_else(|| self.store.map().shard_for(shard, &form.key));
             form.parsed.check_group(self, client, shard)?;
-            form.place();
+            if is_declined || form.bytes() > MAX_JOB_BYTES {
+                return Ok(None);
+            }
             let left = deadline.saturating_duration_since(Instant::now());
             form.job.timeout_ms = left.as_millis() as u64;
-            let grace = match form.job.placement() {
-                Placement::Local => return Ok(None),
-                Placement::Alone => ANSWER_GRACE + self.store.settings().script_timeout,
-                Placement::Shared | Placement::Separate => ANSWER_GRACE,
+            let grace = match form.job.is_long {
+                true => ANSWER_GRACE + self.store.settings().script_timeout,
+                false => ANSWER_GRACE,
             };
             // An earlier attempt may have used some of the grace.
             let timeout = (deadline + grace).saturating_duration_since(Instant::now());
@@ -272,22 +278,25 @@ impl Redis {
                     form.attach_sources();
                     continue;
                 }
-                Ok(Answer::Moved(moved)) if moved.placement() > form.job.placement() => {
-                    form.job.placement = moved.placement;
-                    // Other callers choose their own deadline.
-                    if moved.is_large && form.extra_time.is_zero() && context.caller == Caller::Resp
-                    {
-                        form.extra_time =
-                            (LARGE_JOB_TIMEOUTS - 1) * self.store.settings().request_timeout;
-                        deadline += form.extra_time;
+                Ok(
+                    answer @ (Answer::Long(size) | Answer::Unshared(size) | Answer::Declined(size)),
+                ) => {
+                    match answer {
+                        Answer::Long(_) => form.job.is_long = true,
+                        Answer::Unshared(_) => form.is_unshared = true,
+                        _ => is_declined = true,
+                    }
+                    let Size { result_bytes, is_large } = size;
+                    if is_large {
+                        deadline += self.extend(client, form);
                         backoff = Backoff::until(deadline);
                     }
-                    if let Err(error) = reservation.cover(moved.result_bytes as usize) {
+                    if let Err(error) = reservation.cover(result_bytes as usize) {
                         Box::pin(reservation.recover(error, self.last_start(deadline))).await?;
                     }
                     continue;
                 }
-                Ok(Answer::NeedsScripts(_) | Answer::Moved(_)) => super::errors::unexpected(),
+                Ok(Answer::NeedsScripts(_)) => super::errors::unexpected(),
                 Ok(Answer::Error(error)) => Error::from_wire(error),
                 Err(error) => error,
             };

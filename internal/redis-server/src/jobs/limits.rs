@@ -1,6 +1,6 @@
 //! Decides how many jobs share a message or a commit, and which jobs may not.
 
-use rdb_proto::raft::job::Placement;
+use rdb_proto::raft::job_outcome::{Outcome as Answer, Size};
 use rdb_redis::storage::MAX_COMMIT_BYTES;
 use rdb_runtime::tasks::threshold;
 use std::time::Duration;
@@ -20,12 +20,12 @@ const SMALL_RESULT_BYTES: usize = 1 << 10;
 pub(super) const LINKED_RESULT_BYTES: usize = 8 << 10;
 
 pub(super) const BATCH_JOBS: usize = 1024;
-/// A batch ends once its writes and results have this size. A job with more of its own runs alone.
-const BATCH_BYTES: usize = 1 << 20;
+/// A batch ends once its writes and results have this size. A job with more of its own is long.
+pub(super) const BATCH_BYTES: usize = 1 << 20;
 const BATCH_KEYS: usize = 4096;
 /// A batch ends once it has run for this long.
 const BATCH_TIME: Duration = Duration::from_millis(25);
-/// A job that takes longer than this runs alone.
+/// A job that takes longer than this is long.
 pub(super) const JOB_TIME: Duration = Duration::from_millis(50);
 /// A Redis client's job that is too large for a batch has this many request timeouts.
 pub(super) const LARGE_JOB_TIMEOUTS: u32 = 6;
@@ -77,20 +77,28 @@ pub(super) fn is_full(bytes: usize, keys: usize, elapsed: Duration) -> bool {
     bytes >= BATCH_BYTES || keys >= threshold(BATCH_KEYS) || elapsed >= BATCH_TIME
 }
 
-/// The first placement that allows a job with a result and writes of these sizes.
-pub(super) fn placement_for(result_bytes: usize, written_bytes: usize) -> Placement {
-    let bytes = result_bytes + written_bytes;
-    // Recording the result must not make a commit too large that would fit without it.
-    if result_bytes > MAX_JOB_BYTES
-        || (result_bytes > SMALL_RESULT_BYTES && bytes > MAX_COMMIT_BYTES - BATCH_BYTES)
-    {
-        Placement::Local
-    } else if bytes > threshold(BATCH_BYTES) {
-        Placement::Alone
-    } else if result_bytes > threshold(SHARED_BYTES) {
-        Placement::Separate
+/// Whether a result can travel, and leaves space in its commit for writes that would fit without it.
+pub(super) fn is_recordable(result_bytes: usize, written_bytes: usize) -> bool {
+    result_bytes <= SMALL_RESULT_BYTES
+        || (result_bytes <= MAX_JOB_BYTES
+            && result_bytes + written_bytes <= MAX_COMMIT_BYTES - BATCH_BYTES)
+}
+
+/// The answer to a job whose result and writes do not fit where it has run.
+pub(super) fn misfit(
+    result_bytes: usize,
+    written_bytes: usize,
+    is_long: bool,
+    is_shared: bool,
+) -> Option<Answer> {
+    let size = Size { result_bytes: result_bytes as u64, is_large: true };
+    if !is_recordable(result_bytes, written_bytes) {
+        Some(Answer::Declined(size))
+    } else if !is_long && result_bytes + written_bytes > threshold(BATCH_BYTES) {
+        Some(Answer::Long(size))
     } else {
-        Placement::Shared
+        (is_shared && result_bytes > threshold(SHARED_BYTES))
+            .then_some(Answer::Unshared(Size { is_large: false, ..size }))
     }
 }
 
@@ -113,12 +121,15 @@ mod tests {
     }
 
     #[test]
-    fn larger_jobs_share_less() {
-        assert_eq!(placement_for(SHARED_BYTES, 1000), Placement::Shared);
-        assert_eq!(placement_for(SHARED_BYTES + 1, 0), Placement::Separate);
-        assert_eq!(placement_for(10, BATCH_BYTES), Placement::Alone);
-        assert_eq!(placement_for(MAX_JOB_BYTES + 1, 0), Placement::Local);
-        assert_eq!(placement_for(10, MAX_COMMIT_BYTES), Placement::Alone);
-        assert_eq!(placement_for(SHARED_BYTES, MAX_COMMIT_BYTES), Placement::Local);
+    fn job_is_sent_back_only_if_it_does_not_fit_where_it_has_run() {
+        let shared = |result, written| misfit(result, written, false, true);
+        assert_eq!(shared(SHARED_BYTES, 1000), None);
+        assert!(matches!(shared(SHARED_BYTES + 1, 0), Some(Answer::Unshared(_))));
+        assert_eq!(misfit(SHARED_BYTES + 1, 0, false, false), None);
+        assert!(matches!(shared(10, BATCH_BYTES), Some(Answer::Long(_))));
+        let long = |result, written| misfit(result, written, true, false);
+        assert_eq!(long(10, MAX_COMMIT_BYTES), None);
+        assert!(matches!(long(MAX_JOB_BYTES + 1, 0), Some(Answer::Declined(_))));
+        assert!(matches!(long(SHARED_BYTES, MAX_COMMIT_BYTES), Some(Answer::Declined(_))));
     }
 }

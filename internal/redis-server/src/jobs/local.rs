@@ -1,14 +1,14 @@
 //! Runs a job on this store's replica: on a snapshot, then as a commit that fails if anything it read has changed.
 //!
 //! A job that may write has [tickets](super::tickets). On a follower they order it only among this
-//! store's writes, so after a conflict it [moves to the leader](super::remote).
+//! store's writes, so after a conflict it [moves to the leader](super::remote), unless it has been there.
 //!
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
 use super::client::Client;
 use super::errors::{commit_succeeded, has_switched, is_outdated, panicked, too_contended};
 use super::job::{self, Done, Job, Setting};
-use super::limits::{placement_for, protection};
+use super::limits::{is_recordable, protection};
 use super::storage::{Form, JobBudget, commit_of, read_by};
 use super::tickets::Tickets;
 use crate::Redis;
@@ -18,7 +18,6 @@ use prost::Message;
 use rand::RngExt;
 use rdb_diagnostics::timeline::{Phase, Timing};
 use rdb_proto::raft::JobRecord;
-use rdb_proto::raft::job::Placement;
 use rdb_redis::changes::Changes;
 use rdb_redis::command::Command;
 use rdb_redis::parse::Args;
@@ -164,8 +163,7 @@ impl Redis {
                 return Ok(done);
             }
             let mut result = Bytes::new();
-            if is_recorded && placement_for(done.size(), changes.written_bytes()) < Placement::Local
-            {
+            if is_recorded && is_recordable(done.size(), changes.written_bytes()) {
                 let wire = done.into_wire();
                 (result, done) = (wire.encode_to_vec().into(), Done::from_wire(&context, wire)?);
             }
@@ -203,7 +201,7 @@ impl Redis {
             let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());
             if job.is_optional
                 || Instant::now() + pause >= self.last_start(deadline)
-                || self.may_move_to_leader(client, job)
+                || (sent_as.is_none() && self.may_move_to_leader(client, job))
             {
                 return Err(too_contended());
             }

@@ -1,13 +1,14 @@
 //! Makes one attempt of a job. Those for another store share messages, which the shard's [owner](super::owner) starts.
+//!
+//! A message has one reply, so a job that may be slow or has a large result gets a message of its own.
 
 use super::forward::LeaderForm;
-use super::limits::recheck_interval;
+use super::limits::{SHARED_BYTES, recheck_interval};
 use super::owner::Item;
 use crate::Redis;
 use prost::Message;
 use rdb_diagnostics::timeline::{self, Phase, Phases, Timing};
 use rdb_proto::raft::forward::Request;
-use rdb_proto::raft::job::Placement;
 use rdb_proto::raft::job_outcome::Outcome as Answer;
 use rdb_proto::raft::{self, JobOutcome, RunJobs, peer_request, peer_response};
 use rdb_request::shard::ShardRef;
@@ -56,8 +57,8 @@ impl Redis {
             };
         }
         let job = form.to_wire();
-        if job.placement() != Placement::Shared {
-            let mut outcomes = Box::pin(self.send_jobs(shard, vec![job], timeout))
+        if form.is_unshared || job.is_long || job.waiter != 0 || form.bytes() > SHARED_BYTES {
+            let mut outcomes = Box::pin(self.send_jobs(shard, vec![job], false, timeout))
                 .during(Phase::Unanswered)
                 .await?;
             return answer_of(outcomes.pop(), Phase::Replication);
@@ -78,7 +79,11 @@ impl Redis {
         timeout: Duration,
     ) -> Result<Answer, Error> {
         if self.store.map().is_remote(shard) {
-            let jobs = RunJobs { namespace: shard.to_wire(), jobs: vec![form.to_wire()] };
+            let jobs = RunJobs {
+                namespace: shard.to_wire(),
+                jobs: vec![form.to_wire()],
+                is_shared: false,
+            };
             let reply = self
                 .store
                 .forward(shard, Request::EventualJobs(jobs), Instant::now() + timeout)
@@ -103,7 +108,7 @@ impl Redis {
             (job, answer)
         };
         let (jobs, callers): (Vec<_>, Vec<_>) = unsent.into_iter().map(split).unzip();
-        let answers = match self.send_jobs(&shard, jobs, timeout).await {
+        let answers = match self.send_jobs(&shard, jobs, true, timeout).await {
             Ok(answers) => answers.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error); callers.len()],
         };
@@ -116,9 +121,11 @@ impl Redis {
         self: &Arc<Self>,
         shard: &ShardRef,
         jobs: Vec<raft::Job>,
+        is_shared: bool,
         timeout: Duration,
     ) -> Result<Vec<JobOutcome>, Error> {
-        let request = peer_request::Body::RunJobs(RunJobs { namespace: shard.to_wire(), jobs });
+        let request =
+            peer_request::Body::RunJobs(RunJobs { namespace: shard.to_wire(), jobs, is_shared });
         let peer_response::Body::RunJobs(reply) = self.ask_leader(shard, request, timeout).await?
         else {
             return Err(super::errors::unexpected());

@@ -5,8 +5,7 @@ use super::overlap::Dependencies;
 use bytes::Bytes;
 use rdb_diagnostics::timeline::{Phase, Responder};
 use rdb_proto::raft;
-use rdb_proto::raft::job::Placement;
-use rdb_proto::raft::job_outcome::{Moved, Outcome as Answer};
+use rdb_proto::raft::job_outcome::{Outcome as Answer, Size};
 use rdb_request::access::Principal;
 use rdb_request::context::MAX_TIMEOUT;
 use rdb_request::shard::ShardRef;
@@ -29,7 +28,10 @@ pub(super) struct Work {
     pub(super) follows: Bytes,
     /// The store that sent it.
     pub(super) from: StoreId,
-    pub(super) placement: Placement,
+    /// Whether it runs beside the owner.
+    pub(super) is_long: bool,
+    /// Whether other clients' jobs wait for the reply that has its answer.
+    pub(super) is_shared: bool,
     pub(super) deadline: Instant,
 }
 
@@ -59,16 +61,8 @@ pub(super) fn failed(error: &Error) -> Answer {
     Answer::Error(error.to_wire())
 }
 
-pub(super) fn moved(placement: Placement, result_bytes: usize) -> Answer {
-    let (placement, result_bytes) = (placement.into(), result_bytes as u64);
-    Answer::Moved(Moved { placement, result_bytes, is_large: false })
-}
-
-/// Like [`moved`], for a job whose own evaluation did not fit.
-pub(super) fn outgrown(placement: Placement, result_bytes: usize) -> Answer {
-    let (is_large, result_bytes) = (placement >= Placement::Alone, result_bytes as u64);
-    Answer::Moved(Moved { placement: placement.into(), result_bytes, is_large })
-}
+/// The size of a job that is sent back for another reason than its size or time.
+pub(super) const SMALL: Size = Size { result_bytes: 0, is_large: false };
 
 impl Work {
     pub(super) fn dependencies(&self) -> Dependencies<'_> {
@@ -88,9 +82,9 @@ impl Work {
         from: StoreId,
         shard: &ShardRef,
         mode: Mode,
+        is_shared: bool,
         sent: raft::Job,
     ) -> Result<Work, Error> {
-        let placement = sent.placement();
         let job = Job {
             watched: sent.watched.into_iter().map(|it| (it.key, it.mark)).collect(),
             may_block: sent.may_block,
@@ -112,7 +106,8 @@ impl Work {
             is_resent: sent.is_resent,
             follows: sent.follows,
             from,
-            placement,
+            is_long: sent.is_long,
+            is_shared,
             deadline: Instant::now() + Duration::from_millis(sent.timeout_ms).min(MAX_TIMEOUT),
         })
     }

@@ -11,7 +11,7 @@
 
 use super::arrivals::Leaving;
 use super::failure::Failure;
-use super::intake::{Intake, LARGE_COMMAND_BYTES, Pipeline};
+use super::intake::{Intake, LARGE_COMMAND_BYTES, Pipeline, Turn};
 use super::session::Session;
 use super::session::flights::MAX_FLIGHT_BYTES;
 use super::session::pipeline::MAX_COMMANDS;
@@ -27,7 +27,6 @@ use std::future::poll_fn;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -171,7 +170,7 @@ pub(super) async fn serve(
             if bytes + queued.unwrap_or(0) >= LARGE_COMMAND_BYTES
                 && (queued.is_none() || account.is_contended())
             {
-                intake.request(if queued.is_some() { max_bytes } else { bytes }, &account);
+                intake.request(if queued.is_some() { max_bytes } else { bytes }, session);
             }
         }
         let may_read = may_read && !intake.is_waiting();
@@ -432,16 +431,18 @@ impl Connection {
         &mut self,
         mut pipeline: Pipeline,
         stop: &CancellationToken,
-    ) -> Option<OwnedSemaphorePermit> {
+    ) -> Option<Turn> {
+        self.intake = Intake::Small;
         let Session { shared, namespace, arrival, reservation, .. } = &self.session;
         // The rest of the queue is for short pipelines and for other clients.
         let capacity = (shared.redis.store.settings().max_inflight * 3).div_ceil(4);
-        let (turns, wanted) =
-            (shared.redis.pipelines.of(namespace, capacity), capacity.min(MAX_COMMANDS));
+        let (budget, wanted) = (shared.redis.intake.clone(), capacity.min(MAX_COMMANDS));
+        let (claim, had_script) =
+            (budget.of_pipeline((namespace, &pipeline), wanted, capacity), pipeline.has_script);
         arrival.release();
-        let mut turn = tokio::select! {
+        let turn = tokio::select! {
             biased;
-            turn = turns.acquire_many_owned(wanted as u32) => turn.ok()?,
+            turn = budget.take(claim) => turn?,
             () = stop.cancelled() => return None,
             () = reservation.account.evicted() => {
                 self.session.is_closing = true;
@@ -449,7 +450,7 @@ impl Connection {
             }
         };
         self.parse(&mut pipeline, |it| it.commands >= wanted || it.is_divided);
-        turn.split(pipeline.writes.min(wanted)).filter(|_| !pipeline.has_script)
+        (pipeline.has_script == had_script).then(|| turn.shrink(pipeline.writes, wanted))
     }
 
     /// Reads a little during a step. Returns false if it may not, or at the end of the input, which [`serve`] then finds too.

@@ -1,18 +1,17 @@
 //! Makes a connection wait for its turn before it takes in a large command or a long pipeline of writes. The rest stays in the socket,
 //! where it costs the store nothing, and no request timeout runs.
 //!
-//! Large commands and transactions share a part of the client budget. Pipelines share the capacity of their namespace's queue,
-//! so that a namespace without a quorum holds up no other.
+//! All turns come from one budget of bytes. A namespace may hold half of it, so that one without a quorum holds up no other, and
+//! no more writes than its queue takes. Scripts may be slow, so their pipelines have a share of their own.
 //!
 //! Invariants:
-//! - A command waits once, and holds no turn of that kind while it does. A pipeline's turn ends with its first batch. So
-//!   connections cannot deadlock.
+//! - A connection holds no turn while it waits for one, and a pipeline's turn ends with its first batch. So connections cannot deadlock.
 //! - A client that sends slowly loses its turn, but not its command.
 
+use super::session::Session;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rdb_redis::command::{Command, Handler};
-use rdb_request::client_buffers::Account;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -27,6 +26,9 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// This many writes of a pipeline need no turn, so that an ordinary client does not wait behind bulk loads.
 const FREE_WRITES: usize = 16;
 
+/// The memory of a small write on its way through the store.
+const WRITE_BYTES: usize = 1 << 10;
+
 /// Counts the commands of a pipeline as they are parsed.
 #[derive(Default)]
 pub(super) struct Pipeline {
@@ -35,7 +37,6 @@ pub(super) struct Pipeline {
     pub(super) writes: usize,
     /// Whether a command shares no batch, like `SELECT` or `EXEC`. A turn cannot cover what follows it.
     pub(super) is_divided: bool,
-    /// A script may be slow, and its turn would hold up others while the queue has space.
     pub(super) has_script: bool,
     is_in_transaction: bool,
 }
@@ -65,23 +66,82 @@ impl Pipeline {
 
     /// Whether any further command must wait for a turn.
     pub(super) fn needs_turn(&self) -> bool {
-        self.writes >= FREE_WRITES && !self.has_script
+        self.writes >= FREE_WRITES
     }
 }
 
-/// The turns of long pipelines, by namespace. A permit is a write.
-#[derive(Default)]
-pub(crate) struct Pipelines(Mutex<BTreeMap<String, Weak<Semaphore>>>);
+/// The bytes of large commands and long pipelines that a store has taken in, and not yet answered.
+pub(crate) struct IntakeBudget {
+    all: Arc<Semaphore>,
+    share_bytes: usize,
+    /// By namespace, and by whether it is for scripts. One lives while a connection holds or awaits a turn.
+    shares: Mutex<BTreeMap<(String, bool), Weak<Semaphore>>>,
+}
 
-impl Pipelines {
-    /// The semaphore of a namespace. It lives while a connection holds or awaits a turn.
-    pub(super) fn of(&self, namespace: &str, capacity: usize) -> Arc<Semaphore> {
-        let mut all = self.0.lock();
-        all.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let turns = Arc::new(Semaphore::new(capacity));
-            all.retain(|_, it| it.strong_count() > 0);
-            all.insert(namespace.to_owned(), Arc::downgrade(&turns));
-            turns
+/// The part of the budget that a connection asks for.
+pub(super) struct Claim {
+    namespace: String,
+    has_script: bool,
+    bytes: usize,
+    /// It counts as this much in its namespace's share.
+    weight: usize,
+}
+
+/// A granted [`Claim`].
+pub(super) struct Turn {
+    of_share: OwnedSemaphorePermit,
+    of_all: OwnedSemaphorePermit,
+}
+
+impl Turn {
+    /// Gives back all but `used` of `claimed` parts.
+    pub(super) fn shrink(mut self, used: usize, claimed: usize) -> Turn {
+        for permit in [&mut self.of_share, &mut self.of_all] {
+            drop(permit.split(permit.num_permits() / claimed * claimed.saturating_sub(used)));
+        }
+        self
+    }
+}
+
+impl IntakeBudget {
+    /// Takes a quarter of the clients' budget, which leaves the commands enough of that to run.
+    pub(crate) fn new(client_bytes: usize) -> IntakeBudget {
+        let share_bytes = client_bytes / 8;
+        let all = Arc::new(Semaphore::new(2 * share_bytes));
+        IntakeBudget { all, share_bytes, shares: Mutex::default() }
+    }
+
+    /// The claim of `writes` commands of a pipeline. A namespace's pipelines may have `capacity` together.
+    pub(super) fn of_pipeline(
+        &self,
+        (namespace, pipeline): (&str, &Pipeline),
+        writes: usize,
+        capacity: usize,
+    ) -> Claim {
+        Claim {
+            namespace: namespace.to_owned(),
+            has_script: pipeline.has_script,
+            bytes: writes * WRITE_BYTES,
+            weight: writes * WRITE_BYTES.max(self.share_bytes / capacity),
+        }
+    }
+
+    /// Waits for a turn, in the order of arrival.
+    pub(super) async fn take(self: Arc<Self>, claim: Claim) -> Option<Turn> {
+        let permits = |bytes: usize| bytes.min(self.share_bytes) as u32;
+        let share = self.share((claim.namespace, claim.has_script));
+        let of_share = share.acquire_many_owned(permits(claim.weight)).await.ok()?;
+        let of_all = self.all.clone().acquire_many_owned(permits(claim.bytes)).await.ok()?;
+        Some(Turn { of_share, of_all })
+    }
+
+    fn share(&self, key: (String, bool)) -> Arc<Semaphore> {
+        let mut shares = self.shares.lock();
+        shares.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let share = Arc::new(Semaphore::new(self.share_bytes));
+            shares.retain(|_, it| it.strong_count() > 0);
+            shares.insert(key, Arc::downgrade(&share));
+            share
         })
     }
 }
@@ -89,9 +149,9 @@ impl Pipelines {
 /// The state of the command that is arriving.
 pub(super) enum Intake {
     Small,
-    Waiting(BoxFuture<'static, Option<OwnedSemaphorePermit>>),
+    Waiting(BoxFuture<'static, Option<Turn>>),
     Admitted {
-        _turn: Option<OwnedSemaphorePermit>,
+        _turn: Option<Turn>,
         until: Instant,
     },
     /// Only the connection's account limits it.
@@ -100,9 +160,17 @@ pub(super) enum Intake {
 
 impl Intake {
     /// Asks for a turn, unless the command has already.
-    pub(super) fn request(&mut self, bytes: usize, account: &Arc<Account>) {
+    pub(super) fn request(&mut self, bytes: usize, session: &Session) {
         if matches!(self, Intake::Small) {
-            *self = Intake::Waiting(Box::pin(account.clone().wait_for_turn(bytes)));
+            let (budget, account) =
+                (&session.shared.redis.intake, session.reservation.account.clone());
+            let namespace = session.namespace.to_string();
+            let turn =
+                budget.clone().take(Claim { namespace, has_script: false, bytes, weight: bytes });
+            *self = Intake::Waiting(Box::pin(async move {
+                let _pause = account.pause();
+                turn.await
+            }));
         }
     }
 
@@ -122,5 +190,31 @@ impl Intake {
                 Intake::Slow
             }
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[test]
+    fn commands_and_pipelines_share_one_budget_of_which_a_namespace_gets_half() {
+        let budget = Arc::new(IntakeBudget::new(64 << 20));
+        let command = |namespace: &str| {
+            let (namespace, bytes) = (namespace.to_owned(), 100 << 20);
+            let claim = Claim { namespace, has_script: false, bytes, weight: bytes };
+            budget.clone().take(claim).now_or_never()
+        };
+        let pipeline = |namespace| {
+            let claim = budget.of_pipeline((namespace, &Pipeline::default()), 512, 3072);
+            budget.clone().take(claim).now_or_never()
+        };
+        let stuck = command("a").unwrap();
+        assert!(command("a").is_none() && pipeline("a").is_none());
+        let _other = command("b").unwrap();
+        assert!(pipeline("c").is_none());
+        drop(stuck);
+        assert!(pipeline("c").is_some());
     }
 }

@@ -132,9 +132,8 @@ impl Readings {
     /// Evaluates a clock that is `offset_ms` ahead of local monotonic time.
     pub fn evaluate_skew(&self, now_ms: u64, offset_ms: i64) -> Verdict {
         let (mut earlier, mut later, mut reporting) = (0, 0, 0);
-        for reading in self.fresh(now_ms) {
-            let ahead_ms = reading.ahead_ms(offset_ms);
-            let apart = ahead_ms.unsigned_abs() > self.max_skew_ms + reading.error_ms;
+        for (ahead_ms, error_ms) in self.distances(now_ms, offset_ms) {
+            let apart = ahead_ms.unsigned_abs() > self.max_skew_ms + error_ms;
             reporting += 1;
             later += usize::from(apart && ahead_ms > 0);
             earlier += usize::from(apart && ahead_ms < 0);
@@ -181,8 +180,7 @@ impl Readings {
     /// The distance of a clock at `offset_ms` from the median of itself and the recent readings. With two middle
     /// values, uses the nearer one. Returns `None` without recent readings.
     pub fn skew(&self, now_ms: u64, offset_ms: i64) -> Option<Skew> {
-        let others = self.fresh(now_ms);
-        let mut leads: Vec<i64> = others.map(|it| it.ahead_ms(offset_ms)).collect();
+        let mut leads = Vec::from_iter(self.distances(now_ms, offset_ms).map(|(ms, _)| ms));
         if leads.is_empty() {
             return None;
         }
@@ -191,6 +189,16 @@ impl Readings {
         let middle = [leads[(leads.len() - 1) / 2], leads[leads.len() / 2]];
         let nearest = middle.into_iter().min_by_key(|lead| lead.unsigned_abs())?;
         Some(Skew(nearest.saturating_neg()))
+    }
+
+    /// How far each store is ahead of a clock at `offset_ms`, and the error of that. A step that a store has not adopted
+    /// counts only if a majority shares it, because no store adopts any other.
+    fn distances(&self, now_ms: u64, offset_ms: i64) -> impl Iterator<Item = (i64, u64)> {
+        let has_majority = self.agree_with(now_ms, offset_ms);
+        self.fresh(now_ms).map(move |it| match has_majority {
+            true => (it.ahead_ms(offset_ms), it.error_ms),
+            false => (it.offset_ms.saturating_sub(offset_ms), it.error_ms),
+        })
     }
 
     fn fresh(&self, now_ms: u64) -> impl Iterator<Item = &Reading> {
@@ -255,6 +263,16 @@ mod tests {
         for (stores, leads, verdict, why) in cases {
             assert_eq!(readings_of(*stores, leads).evaluate_skew(NOW, 0), *verdict, "{why}");
         }
+    }
+
+    #[test]
+    fn a_step_that_another_store_has_ignored_counts_only_if_a_majority_shares_it() {
+        let mut readings = readings_of(4, &[-HOUR; 3]);
+        let stepped = Report { wall_unix_ms: NOW, ..Report::from(NOW - HOUR as u64) };
+        readings.note(store(2), NOW, NOW, stepped);
+        assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Skewed(Skew(HOUR)));
+        readings.note(store(3), NOW, NOW, stepped);
+        assert_eq!(readings.evaluate_skew(NOW, 0), Verdict::Fine);
     }
 
     #[test]

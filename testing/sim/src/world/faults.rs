@@ -18,6 +18,9 @@ use rdb_types::{Mode, RegionId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The default of `max_clock_skew`.
+const MAX_SKEW_MS: u64 = 500;
+
 impl World {
     pub(super) async fn inject(&mut self, fault: &Fault) {
         if matches!(fault, Fault::ClockJump(..) | Fault::ClockDrift(..)) {
@@ -224,6 +227,12 @@ impl World {
             if store.disk.engine.is_failing() {
                 with_failed_sync.push(*id);
             }
+        }
+        // Small jumps and drifts can add up to more than the allowed skew.
+        let clocks = Vec::from_iter(self.stores.iter().map(|(id, it)| (*id, it.clock.wall_ms())));
+        for (id, own_ms) in &clocks {
+            let apart = clocks.iter().filter(|(_, ms)| ms.abs_diff(*own_ms) > MAX_SKEW_MS);
+            self.skewed.extend((apart.count() > clocks.len() / 2).then_some(*id));
         }
         for id in self.corrupted.clone() {
             self.repair(id).await;

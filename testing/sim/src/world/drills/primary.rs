@@ -31,8 +31,10 @@ impl World {
         }
         let last = self.agreed_primary(&all).await?;
         self.counts.add("failovers of the announced primary");
-        // A store with a skewed clock gives way to a better one.
-        let stays = last == second || !self.skewed.is_empty();
+        // A store gives way to one in a more preferred zone, and with a skewed clock to any.
+        let tables = self.operator.tables();
+        let is_preferred = tables.preference(last) < tables.preference(second);
+        let stays = last == second || is_preferred || !self.skewed.is_empty();
         self.expect(
             AGREED,
             stays,
