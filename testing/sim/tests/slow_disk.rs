@@ -31,22 +31,31 @@ const SLOW_US: u64 = 1_000_000;
 
 /// Starts a one-store cluster and writes to it. Returns the store and the write's timestamp.
 async fn serving(seed: u64) -> (SimStore, Timestamp) {
+    let store = cluster(seed, 1).await.remove(0);
+    let timestamp = put(&store, "first").await.unwrap();
+    (store, timestamp)
+}
+
+async fn cluster(seed: u64, count: u64) -> Vec<SimStore> {
     let trace = Trace::new(false);
-    let (id, clock) = (StoreId::new(1).unwrap(), MachineClock::new(Instant::now()));
-    let peers = [(1, rdb_sim::network::sockets::address(1))].into();
-    let mut store = SimStore::new(id, seed, clock, &peers, |config| {
-        let eventual = NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
-        config.namespaces.insert(CART.0.to_owned(), eventual);
-    });
+    let peers = (1..=count).map(|id| (id, rdb_sim::network::sockets::address(id))).collect();
     let network = Network::new(seed, trace.clone(), Vec::new());
     let trigger = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
     let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
     let (ended, _) = tokio::sync::mpsc::channel(1);
-    let started = store.start(&network, &Bugs::new(None), &[&switches], &trace, &ended);
-    started.unwrap();
+    let start = |id| {
+        let (id, clock) = (StoreId::new(id).unwrap(), MachineClock::new(Instant::now()));
+        let mut store = SimStore::new(id, seed, clock, &peers, |config| {
+            let eventual =
+                NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
+            config.namespaces.insert(CART.0.to_owned(), eventual);
+        });
+        store.start(&network, &Bugs::new(None), &[&switches], &trace, &ended).unwrap();
+        store
+    };
+    let stores = (1..=count).map(start).collect();
     sleep(Duration::from_secs(5)).await;
-    let timestamp = put(&store, "first").await.unwrap();
-    (store, timestamp)
+    stores
 }
 
 /// Puts a key, using the key as the request id.
@@ -179,9 +188,10 @@ async fn pushes_that_wait_for_the_writer_are_bounded_in_bytes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_duplicate_range_comparison_is_rejected_while_the_first_runs() {
-    let (store, _) = serving(4).await;
-    let process = store.process().unwrap();
+async fn ranges_are_compared_only_for_a_replica_and_one_request_at_a_time() {
+    let stores = cluster(4, 3).await;
+    put(&stores[0], "first").await.unwrap();
+    let process = stores[0].process().unwrap();
     let compare = |from| {
         let question = peer_request::Body::CompareRange(CompareRange {
             namespace_id: CART.1.0,
@@ -195,4 +205,5 @@ async fn a_duplicate_range_comparison_is_rejected_while_the_first_runs() {
     let (first, again, of_another) = futures::join!(compare(2), compare(2), compare(3));
     assert_eq!(again.unwrap_err().reason, Reason::Overloaded);
     first.and(of_another).and(compare(2).await).unwrap();
+    assert_eq!(compare(4).await.unwrap_err().reason, Reason::NotReady);
 }

@@ -68,3 +68,18 @@ async fn an_idle_owner_ends_and_the_next_write_starts_another() {
         assert_eq!([holders_after(0.1).await, holders_after(2.0).await], [idle + 1, idle]);
     }
 }
+
+#[tokio::test]
+async fn a_large_job_travels_once_and_only_a_large_result_leaves_a_shared_message() {
+    let server = Server::start().await;
+    server.store.is_follower.store(true, Relaxed);
+    let (mut client, value) = (server.connect().await, "v".repeat(400_000));
+    let pairs: String =
+        (1..=3).map(|key| format!("$1\r\n{key}\r\n$400000\r\n{value}\r\n")).collect();
+    client.0.write_all(format!("*7\r\n$4\r\nMSET\r\n{pairs}").as_bytes()).await.unwrap();
+    client.check("", "+OK").await;
+    assert_eq!(std::mem::take(&mut *server.store.sent.lock()), [(false, true)]);
+    client.check("GETSET 1 small", &value).await;
+    client.check("GETSET 1 again", "small").await;
+    assert_eq!(*server.store.sent.lock(), [(true, false), (false, false), (true, false)]);
+}

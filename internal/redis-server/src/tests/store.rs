@@ -53,6 +53,10 @@ pub(super) struct MapStore {
     pub(super) new_watches: watch::Sender<u32>,
     /// The number of requests in each call of [`Keys::write_all`].
     pub(super) groups: Mutex<Vec<usize>>,
+    /// Whether jobs reach the leader in messages.
+    pub(super) is_follower: AtomicBool,
+    /// For each job in those, whether its message was shared, and whether it was long.
+    pub(super) sent: Mutex<Vec<(bool, bool)>>,
     order: WriteOrder,
     last_id: AtomicU64,
 }
@@ -87,7 +91,7 @@ impl Environment for MapStore {
             is_sentinel_anonymous: false,
             max_key_bytes: limit,
             max_value_bytes: limit,
-            max_request_bytes: limit,
+            max_request_bytes: 2 * limit,
             max_inflight: 4096,
             slow_requests: 0,
             latency_threshold: Duration::ZERO,
@@ -291,7 +295,8 @@ impl Routing for MapStore {
         false
     }
     fn leadership(&self, _: &ShardRef, _: Instant, _: Duration) -> Option<BoxFuture<'_, Error>> {
-        let is_remote = self.loses_reply.load(Relaxed) || self.loses_all_replies.load(Relaxed);
+        let flags = [&self.is_follower, &self.loses_reply, &self.loses_all_replies];
+        let is_remote = flags.iter().any(|it| it.load(Relaxed));
         if is_remote { None } else { Some(Box::pin(std::future::pending())) }
     }
     fn commit_round_trip(&self, _: &ShardRef) -> Option<Duration> {
@@ -308,6 +313,9 @@ impl Routing for MapStore {
         _: Duration,
         here: &'a Handler<'a>,
     ) -> Pending<'a, peer_response::Body> {
+        if let peer_request::Body::RunJobs(message) = &request {
+            self.sent.lock().extend(message.jobs.iter().map(|it| (message.is_shared, it.is_long)));
+        }
         Box::pin(async move {
             let is_lost = self.loses_all_replies.load(Relaxed);
             let reply = here(request).await;
