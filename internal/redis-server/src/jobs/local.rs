@@ -1,7 +1,7 @@
 //! Runs a job on this store's replica: on a snapshot, then as a commit that fails if anything it read has changed.
 //!
 //! A job that may write has [tickets](super::tickets). On a follower they order it only among this
-//! store's writes, so after a conflict it [moves to the leader](super::remote), unless it has been there.
+//! store's writes, so after a conflict it [moves to the leader](super::remote).
 //!
 //! Invariant: a job is run again only if its commit was certainly not applied.
 
@@ -201,7 +201,7 @@ impl Redis {
             let pause = (BACKOFF_STEP * conflicts.min(10)).mul_f64(tasks::random().random());
             if job.is_optional
                 || Instant::now() + pause >= self.last_start(deadline)
-                || (sent_as.is_none() && self.may_move_to_leader(client, job))
+                || self.may_move_to_leader(client, job)
             {
                 return Err(too_contended());
             }

@@ -90,12 +90,8 @@ impl Redis {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         match self.run_at_replica(client, job, sent_as).await {
-            Err(error)
-                if is_contended(&error)
-                    && sent_as.is_none()
-                    && self.may_move_to_leader(client, job) =>
-            {
-                Box::pin(self.run_at_leader(client, job)).await
+            Err(error) if is_contended(&error) && self.may_move_to_leader(client, job) => {
+                Box::pin(self.run_at_leader(client, job, sent_as.clone())).await
             }
             result => result,
         }
@@ -129,21 +125,31 @@ impl Redis {
         }
     }
 
-    /// Runs a job where no other write can pass it. If the leader or the mode changes meanwhile, the job ends here.
+    /// Runs a job where no other write can pass it. If the leader or the mode changes meanwhile, the job starts over here.
     async fn run_at_leader(
         self: &Arc<Self>,
         client: &Client,
         job: &Arc<Job>,
+        sent_as: Option<Bytes>,
     ) -> Result<Done, Error> {
-        let sent_as = Some(self.store.new_request_id());
-        let sent = Job { is_for_leader: true, ..Job::clone(job) };
-        let doubt = match self.run_remotely(client, &sent, sent_as.clone()).await {
-            // Without its kind, the error cannot send the job to another shard, where it would have no id.
-            Err(error) if error.is_unknown() => Some(Error { kind: None, ..error }),
-            Err(error) if error.is_transient() || error.reason == Reason::ModeChanged => None,
-            result => return result,
+        let sent_as = sent_as.or_else(|| Some(self.store.new_request_id()));
+        let (sent, mut doubt) = (Job { is_for_leader: true, ..Job::clone(job) }, None);
+        let may_move = |error: &Error| is_contended(error) && self.may_move_to_leader(client, job);
+        let result = loop {
+            match self.run_remotely(client, &sent, sent_as.clone()).await {
+                // Without its kind, the error cannot send the job to another shard, where it would have no id.
+                Err(error) if error.is_unknown() => doubt = Some(Error { kind: None, ..error }),
+                Err(error) if error.is_transient() || error.reason == Reason::ModeChanged => {}
+                // That store has lost its leadership.
+                Err(error) if may_move(&error) => {}
+                result => break result,
+            }
+            match self.run_at_replica(client, job, &sent_as).await {
+                Err(error) if may_move(&error) => {}
+                result => break result,
+            }
         };
-        self.run_at_replica(client, job, &sent_as).await.map_err(|error| doubt.unwrap_or(error))
+        result.map_err(|error| doubt.unwrap_or(error))
     }
 
     async fn run_here(

@@ -170,7 +170,11 @@ pub(super) async fn serve(
             if bytes + queued.unwrap_or(0) >= LARGE_COMMAND_BYTES
                 && (queued.is_none() || account.is_contended())
             {
-                intake.request(if queued.is_some() { max_bytes } else { bytes }, session);
+                intake.request(
+                    if queued.is_some() { max_bytes } else { bytes },
+                    &session.shared.redis.intake,
+                    &account,
+                );
             }
         }
         let may_read = may_read && !intake.is_waiting();

@@ -1,17 +1,16 @@
 //! Makes a connection wait for its turn before it takes in a large command or a long pipeline of writes. The rest stays in the socket,
 //! where it costs the store nothing, and no request timeout runs.
 //!
-//! All turns come from one budget of bytes. A namespace may hold half of it, so that one without a quorum holds up no other, and
-//! no more writes than its queue takes. Scripts may be slow, so their pipelines have a share of their own.
+//! All turns come from one budget of bytes, through a [`Share`] that may hold half of it.
 //!
 //! Invariants:
 //! - A connection holds no turn while it waits for one, and a pipeline's turn ends with its first batch. So connections cannot deadlock.
 //! - A client that sends slowly loses its turn, but not its command.
 
-use super::session::Session;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rdb_redis::command::{Command, Handler};
+use rdb_request::client_buffers::Account;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -74,17 +73,33 @@ impl Pipeline {
 pub(crate) struct IntakeBudget {
     all: Arc<Semaphore>,
     share_bytes: usize,
-    /// By namespace, and by whether it is for scripts. One lives while a connection holds or awaits a turn.
-    shares: Mutex<BTreeMap<(String, bool), Weak<Semaphore>>>,
+    /// A share's semaphore lives while a connection holds or awaits a turn in it.
+    shares: Mutex<BTreeMap<Share, Weak<Semaphore>>>,
+}
+
+/// Those who wait for each other. One that is stuck therefore holds up no other.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Share {
+    /// Large commands and transactions, whose clients may send slowly.
+    Commands,
+    /// The pipelines of a namespace, which may have no quorum.
+    Writes(String),
+    /// Those with scripts, which may be slow.
+    Scripts(String),
 }
 
 /// The part of the budget that a connection asks for.
 pub(super) struct Claim {
-    namespace: String,
-    has_script: bool,
+    share: Share,
     bytes: usize,
-    /// It counts as this much in its namespace's share.
+    /// It counts as this much in its share.
     weight: usize,
+}
+
+impl Claim {
+    fn of_command(bytes: usize) -> Claim {
+        Claim { share: Share::Commands, bytes, weight: bytes }
+    }
 }
 
 /// A granted [`Claim`].
@@ -104,9 +119,9 @@ impl Turn {
 }
 
 impl IntakeBudget {
-    /// Takes a quarter of the clients' budget, which leaves the commands enough of that to run.
+    /// A share is a quarter of the clients' budget, which leaves large commands enough of that to run.
     pub(crate) fn new(client_bytes: usize) -> IntakeBudget {
-        let share_bytes = client_bytes / 8;
+        let share_bytes = client_bytes / 4;
         let all = Arc::new(Semaphore::new(2 * share_bytes));
         IntakeBudget { all, share_bytes, shares: Mutex::default() }
     }
@@ -118,9 +133,9 @@ impl IntakeBudget {
         writes: usize,
         capacity: usize,
     ) -> Claim {
+        let share = if pipeline.has_script { Share::Scripts } else { Share::Writes };
         Claim {
-            namespace: namespace.to_owned(),
-            has_script: pipeline.has_script,
+            share: share(namespace.to_owned()),
             bytes: writes * WRITE_BYTES,
             weight: writes * WRITE_BYTES.max(self.share_bytes / capacity),
         }
@@ -129,13 +144,13 @@ impl IntakeBudget {
     /// Waits for a turn, in the order of arrival.
     pub(super) async fn take(self: Arc<Self>, claim: Claim) -> Option<Turn> {
         let permits = |bytes: usize| bytes.min(self.share_bytes) as u32;
-        let share = self.share((claim.namespace, claim.has_script));
+        let share = self.share(claim.share);
         let of_share = share.acquire_many_owned(permits(claim.weight)).await.ok()?;
         let of_all = self.all.clone().acquire_many_owned(permits(claim.bytes)).await.ok()?;
         Some(Turn { of_share, of_all })
     }
 
-    fn share(&self, key: (String, bool)) -> Arc<Semaphore> {
+    fn share(&self, key: Share) -> Arc<Semaphore> {
         let mut shares = self.shares.lock();
         shares.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let share = Arc::new(Semaphore::new(self.share_bytes));
@@ -160,13 +175,14 @@ pub(super) enum Intake {
 
 impl Intake {
     /// Asks for a turn, unless the command has already.
-    pub(super) fn request(&mut self, bytes: usize, session: &Session) {
+    pub(super) fn request(
+        &mut self,
+        bytes: usize,
+        budget: &Arc<IntakeBudget>,
+        account: &Arc<Account>,
+    ) {
         if matches!(self, Intake::Small) {
-            let (budget, account) =
-                (&session.shared.redis.intake, session.reservation.account.clone());
-            let namespace = session.namespace.to_string();
-            let turn =
-                budget.clone().take(Claim { namespace, has_script: false, bytes, weight: bytes });
+            let (turn, account) = (budget.clone().take(Claim::of_command(bytes)), account.clone());
             *self = Intake::Waiting(Box::pin(async move {
                 let _pause = account.pause();
                 turn.await
@@ -199,21 +215,19 @@ mod tests {
     use futures::FutureExt;
 
     #[test]
-    fn commands_and_pipelines_share_one_budget_of_which_a_namespace_gets_half() {
-        let budget = Arc::new(IntakeBudget::new(64 << 20));
-        let command = |namespace: &str| {
-            let (namespace, bytes) = (namespace.to_owned(), 100 << 20);
-            let claim = Claim { namespace, has_script: false, bytes, weight: bytes };
-            budget.clone().take(claim).now_or_never()
-        };
+    fn all_shares_draw_on_one_budget_and_a_stuck_one_holds_up_no_other() {
+        let budget = Arc::new(IntakeBudget::new(8 << 20));
+        let command = || budget.clone().take(Claim::of_command(100 << 20)).now_or_never();
         let pipeline = |namespace| {
-            let claim = budget.of_pipeline((namespace, &Pipeline::default()), 512, 3072);
+            let claim = budget.of_pipeline((namespace, &Pipeline::default()), 1024, 1024);
             budget.clone().take(claim).now_or_never()
         };
-        let stuck = command("a").unwrap();
-        assert!(command("a").is_none() && pipeline("a").is_none());
-        let _other = command("b").unwrap();
-        assert!(pipeline("c").is_none());
+        let stuck = command().unwrap();
+        assert!(command().is_none());
+        let _first = pipeline("a").unwrap();
+        assert!(pipeline("a").is_none(), "its queue is full");
+        let _second = pipeline("b").unwrap();
+        assert!(pipeline("c").is_none(), "the budget is used up");
         drop(stuck);
         assert!(pipeline("c").is_some());
     }
