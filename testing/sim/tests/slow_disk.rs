@@ -36,15 +36,15 @@ async fn serving(seed: u64) -> (SimStore, Timestamp) {
     (store, timestamp)
 }
 
-async fn cluster(seed: u64, count: u64) -> Vec<SimStore> {
+async fn cluster(seed: u64, count: u16) -> Vec<SimStore> {
     let trace = Trace::new(false);
     let peers = (1..=count).map(|id| (id, rdb_sim::network::sockets::address(id))).collect();
     let network = Network::new(seed, trace.clone(), Vec::new());
     let trigger = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
     let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
     let (ended, _) = tokio::sync::mpsc::channel(1);
-    let start = |id| {
-        let (id, clock) = (StoreId::new(id).unwrap(), MachineClock::new(Instant::now()));
+    let start = |id: u16| {
+        let (id, clock) = (StoreId::new(id.into()).unwrap(), MachineClock::new(Instant::now()));
         let mut store = SimStore::new(id, seed, clock, &peers, |config| {
             let eventual =
                 NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
