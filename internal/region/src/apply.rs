@@ -110,6 +110,9 @@ impl<'a> Applier<'a> {
         if let Some(membership) = membership {
             let before = self.state.members().all;
             self.state.membership = StoredMembership::new(Some(log_id), membership);
+            // One that has never served leaves without a retirement. The others no longer keep tombstones for it either.
+            let removed = &before - &self.state.members().all;
+            self.state.retired.extend(removed);
             // A store that returns has a new replica.
             for added in &self.state.members().all - &before {
                 self.state.retired.remove(&added);

@@ -31,31 +31,22 @@ const SLOW_US: u64 = 1_000_000;
 
 /// Starts a one-store cluster and writes to it. Returns the store and the write's timestamp.
 async fn serving(seed: u64) -> (SimStore, Timestamp) {
-    let store = cluster(seed, 1).await.remove(0);
-    let timestamp = put(&store, "first").await.unwrap();
-    (store, timestamp)
-}
-
-async fn cluster(seed: u64, count: u16) -> Vec<SimStore> {
     let trace = Trace::new(false);
-    let peers = (1..=count).map(|id| (id, rdb_sim::network::sockets::address(id))).collect();
+    let (id, clock) = (StoreId::new(1).unwrap(), MachineClock::new(Instant::now()));
+    let peers = [(1, rdb_sim::network::sockets::address(1))].into();
+    let mut store = SimStore::new(id, seed, clock, &peers, |config| {
+        let eventual = NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
+        config.namespaces.insert(CART.0.to_owned(), eventual);
+    });
     let network = Network::new(seed, trace.clone(), Vec::new());
     let trigger = Arc::new(CrashTrigger::new(ClientNetwork::new(seed)));
     let switches = SwitchObserver::new(Findings::default(), trace.clone(), trigger);
     let (ended, _) = tokio::sync::mpsc::channel(1);
-    let start = |id: u16| {
-        let (id, clock) = (StoreId::new(id.into()).unwrap(), MachineClock::new(Instant::now()));
-        let mut store = SimStore::new(id, seed, clock, &peers, |config| {
-            let eventual =
-                NamespaceConfig { mode: Some(Mode::Eventual), ..NamespaceConfig::default() };
-            config.namespaces.insert(CART.0.to_owned(), eventual);
-        });
-        store.start(&network, &Bugs::new(None), &[&switches], &trace, &ended).unwrap();
-        store
-    };
-    let stores = (1..=count).map(start).collect();
+    let started = store.start(&network, &Bugs::new(None), &[&switches], &trace, &ended);
+    started.unwrap();
     sleep(Duration::from_secs(5)).await;
-    stores
+    let timestamp = put(&store, "first").await.unwrap();
+    (store, timestamp)
 }
 
 /// Puts a key, using the key as the request id.
@@ -188,10 +179,9 @@ async fn pushes_that_wait_for_the_writer_are_bounded_in_bytes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ranges_are_compared_only_for_a_replica_and_one_request_at_a_time() {
-    let stores = cluster(4, 3).await;
-    put(&stores[0], "first").await.unwrap();
-    let process = stores[0].process().unwrap();
+async fn a_duplicate_range_comparison_is_rejected_while_the_first_runs() {
+    let (store, _) = serving(4).await;
+    let process = store.process().unwrap();
     let compare = |from| {
         let question = peer_request::Body::CompareRange(CompareRange {
             namespace_id: CART.1.0,
@@ -205,5 +195,4 @@ async fn ranges_are_compared_only_for_a_replica_and_one_request_at_a_time() {
     let (first, again, of_another) = futures::join!(compare(2), compare(2), compare(3));
     assert_eq!(again.unwrap_err().reason, Reason::Overloaded);
     first.and(of_another).and(compare(2).await).unwrap();
-    assert_eq!(compare(4).await.unwrap_err().reason, Reason::NotReady);
 }

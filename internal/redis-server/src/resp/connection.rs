@@ -453,8 +453,15 @@ impl Connection {
                 return None;
             }
         };
-        self.parse(&mut pipeline, |it| it.commands >= wanted || it.is_divided);
-        (pipeline.has_script == had_script).then(|| turn.shrink(pipeline.writes, wanted))
+        let has_first_script = |it: &Pipeline| it.has_script != had_script;
+        self.parse(&mut pipeline, |it| {
+            it.commands >= wanted || it.is_divided || has_first_script(it)
+        });
+        if has_first_script(&pipeline) {
+            drop(turn);
+            return Box::pin(self.parse_in_turn(pipeline, stop)).await;
+        }
+        Some(turn.shrink(pipeline.writes, wanted))
     }
 
     /// Reads a little during a step. Returns false if it may not, or at the end of the input, which [`serve`] then finds too.

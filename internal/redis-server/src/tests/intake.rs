@@ -30,9 +30,9 @@ async fn long_pipelines_of_writes_take_turns_and_other_pipelines_pass_them() {
 
 #[tokio::test(start_paused = true)]
 async fn pipelines_of_scripts_take_turns_among_themselves() {
-    let scripts = [("EVAL \"return redis.call('SET', 's', 'v')\" 0", 500, "+OK"); 12];
+    let scripts = [("EVAL \"return redis.call('SET', 's', 'v')\" 0", 300, "+OK"); 18];
     let mut seconds = seconds_of(scripts.into_iter().chain([("SET k v", 500, "+OK")])).await;
     assert_eq!(seconds.pop(), Some(1));
     seconds.sort_unstable();
-    assert_eq!(seconds, [[1; 6], [2; 6]].concat());
+    assert_eq!(seconds, [[1; 9], [2; 9]].concat());
 }

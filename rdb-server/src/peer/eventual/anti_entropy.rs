@@ -10,7 +10,6 @@
 //! - A response is synced before it is sent. It contains everything up to its vector, and declares anything beyond.
 //! - Records are merged and never replace newer ones, so unreplicated local writes survive.
 //! - The replica is partial during a sync, until its vector covers everything merged.
-//! - A source serves only the region's replicas. It collects tombstones without a removed one, which would keep the deleted records.
 
 mod request;
 pub(super) mod request_ids;
@@ -87,10 +86,6 @@ pub(super) async fn compare(
             format!("namespace {namespace} is in another epoch here"),
         )
         .with("epoch", epoch.unwrap_or(0)));
-    }
-    if !shared.other_replicas().contains(&from) {
-        let text = format!("store {from} has no replica of region {} here", shared.region.0);
-        return Err(Error::new(Reason::NotReady, text));
     }
     let permit = {
         let mut compare_limiters = shared.compare_limiters.lock();

@@ -151,3 +151,10 @@ fn a_delayed_retirement_does_not_reach_the_next_replica() {
     region.run(command::Kind::RetireStore(retire));
     assert!(region.state.retired.is_empty());
 }
+
+#[test]
+fn a_replica_that_is_removed_without_a_retirement_counts_as_retired() {
+    let mut region = parent(&[1, 2]);
+    set_members(&mut region, &[1]);
+    assert!(region.state.retired.iter().map(|it| it.get()).eq([2]));
+}
