@@ -210,11 +210,15 @@ impl Redis {
     }
 
     /// Whether another store orders the shard's writes, and a job that has had a conflict may be sent there.
-    pub(super) fn may_move_to_leader(&self, client: &Client, job: &Job) -> bool {
+    fn may_move_to_leader(&self, client: &Client, job: &Job) -> bool {
+        self.may_run_again(client, job) && self.store.check_leader(&client.shard).is_err()
+    }
+
+    /// Whether a strong job that has had a conflict has time for another attempt elsewhere.
+    pub(super) fn may_run_again(&self, client: &Client, job: &Job) -> bool {
         !job.is_optional
             && Instant::now() < self.last_start(self.deadline_of(client))
             && !self.store.is_eventual(&client.shard)
-            && self.store.check_leader(&client.shard).is_err()
     }
 
     async fn evaluate(

@@ -90,7 +90,7 @@ impl Redis {
         sent_as: &Option<Bytes>,
     ) -> Result<Done, Error> {
         match self.run_at_replica(client, job, sent_as).await {
-            Err(error) if is_contended(&error) && self.may_move_to_leader(client, job) => {
+            Err(error) if self.has_left_early(client, job, &error) => {
                 Box::pin(self.run_at_leader(client, job, sent_as.clone())).await
             }
             result => result,
@@ -125,6 +125,11 @@ impl Redis {
         }
     }
 
+    /// Whether a follower has given a job up so that it moves. That store may have become the leader since.
+    fn has_left_early(&self, client: &Client, job: &Job, error: &Error) -> bool {
+        is_contended(error) && self.may_run_again(client, job)
+    }
+
     /// Runs a job where no other write can pass it. If the leader or the mode changes meanwhile, the job starts over here.
     async fn run_at_leader(
         self: &Arc<Self>,
@@ -134,7 +139,7 @@ impl Redis {
     ) -> Result<Done, Error> {
         let sent_as = sent_as.or_else(|| Some(self.store.new_request_id()));
         let (sent, mut doubt) = (Job { is_for_leader: true, ..Job::clone(job) }, None);
-        let may_move = |error: &Error| is_contended(error) && self.may_move_to_leader(client, job);
+        let may_move = |error: &Error| self.has_left_early(client, job, error);
         let result = loop {
             match self.run_remotely(client, &sent, sent_as.clone()).await {
                 // Without its kind, the error cannot send the job to another shard, where it would have no id.

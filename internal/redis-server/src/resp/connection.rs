@@ -22,6 +22,7 @@ use futures::{FutureExt, StreamExt, stream};
 use rdb_redis::output::Output;
 use rdb_redis::parse::{self, Invalid, Parser};
 use rdb_request::client_buffers::Charge;
+use rdb_request::shard::ShardRef;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
@@ -441,8 +442,12 @@ impl Connection {
         // The rest of the queue is for short pipelines and for other clients.
         let capacity = (shared.redis.store.settings().max_inflight * 3).div_ceil(4);
         let (budget, wanted) = (shared.redis.intake.clone(), capacity.min(MAX_COMMANDS));
-        let (claim, had_script) =
-            (budget.of_pipeline((namespace, &pipeline), wanted, capacity), pipeline.has_script);
+        let (store, whole) = (&shared.redis.store, ShardRef::whole(namespace));
+        // The writes of a sharded namespace enter many queues.
+        let unsharded = store.namespace(&whole).filter(|it| it.sharding.is_none());
+        let queue = unsharded.map(|it| (it.region, store.is_eventual(&whole)));
+        let claim = budget.of_pipeline((namespace, queue), &pipeline, wanted, capacity);
+        let had_script = pipeline.has_script;
         arrival.release();
         let turn = tokio::select! {
             biased;

@@ -1,7 +1,7 @@
 //! Makes a connection wait for its turn before it takes in a large command or a long pipeline of writes. The rest stays in the socket,
 //! where it costs the store nothing, and no request timeout runs.
 //!
-//! All turns come from one budget of bytes, through a [`Share`] that may hold half of it.
+//! All turns come from one budget of bytes, through [`Share`]s that may each hold half of it.
 //!
 //! Invariants:
 //! - A connection holds no turn while it waits for one, and a pipeline's turn ends with its first batch. So connections cannot deadlock.
@@ -86,32 +86,35 @@ enum Share {
     Writes(String),
     /// Those with scripts, which may be slow.
     Scripts(String),
+    /// The pipelines that have a turn in their namespaces, and whose writes enter one queue.
+    Queue(WriteQueue),
 }
+
+/// A region, and whether the writes are eventual. Those need no quorum.
+pub(super) type WriteQueue = (u64, bool);
 
 /// The part of the budget that a connection asks for.
 pub(super) struct Claim {
-    share: Share,
+    /// In the order of their variants.
+    shares: Vec<Share>,
     bytes: usize,
-    /// It counts as this much in its share.
+    /// It counts as this much in each share.
     weight: usize,
 }
 
 impl Claim {
     fn of_command(bytes: usize) -> Claim {
-        Claim { share: Share::Commands, bytes, weight: bytes }
+        Claim { shares: vec![Share::Commands], bytes, weight: bytes }
     }
 }
 
 /// A granted [`Claim`].
-pub(super) struct Turn {
-    of_share: OwnedSemaphorePermit,
-    of_all: OwnedSemaphorePermit,
-}
+pub(super) struct Turn(Vec<OwnedSemaphorePermit>);
 
 impl Turn {
     /// Gives back all but `used` of `claimed` parts.
     pub(super) fn shrink(mut self, used: usize, claimed: usize) -> Turn {
-        for permit in [&mut self.of_share, &mut self.of_all] {
+        for permit in &mut self.0 {
             drop(permit.split(permit.num_permits() / claimed * claimed.saturating_sub(used)));
         }
         self
@@ -126,16 +129,21 @@ impl IntakeBudget {
         IntakeBudget { all, share_bytes, shares: Mutex::default() }
     }
 
-    /// The claim of `writes` commands of a pipeline. A namespace's pipelines may have `capacity` together.
+    /// The claim of `writes` commands of a pipeline. Those of a namespace, and those of a queue, may have `capacity` together.
     pub(super) fn of_pipeline(
         &self,
-        (namespace, pipeline): (&str, &Pipeline),
+        (namespace, queue): (&str, Option<WriteQueue>),
+        pipeline: &Pipeline,
         writes: usize,
         capacity: usize,
     ) -> Claim {
-        let share = if pipeline.has_script { Share::Scripts } else { Share::Writes };
+        let shares = match (pipeline.has_script, queue) {
+            (true, _) => vec![Share::Scripts(namespace.to_owned())],
+            (false, None) => vec![Share::Writes(namespace.to_owned())],
+            (false, Some(queue)) => vec![Share::Writes(namespace.to_owned()), Share::Queue(queue)],
+        };
         Claim {
-            share: share(namespace.to_owned()),
+            shares,
             bytes: writes * WRITE_BYTES,
             weight: writes * WRITE_BYTES.max(self.share_bytes / capacity),
         }
@@ -144,10 +152,12 @@ impl IntakeBudget {
     /// Waits for a turn, in the order of arrival.
     pub(super) async fn take(self: Arc<Self>, claim: Claim) -> Option<Turn> {
         let permits = |bytes: usize| bytes.min(self.share_bytes) as u32;
-        let share = self.share(claim.share);
-        let of_share = share.acquire_many_owned(permits(claim.weight)).await.ok()?;
-        let of_all = self.all.clone().acquire_many_owned(permits(claim.bytes)).await.ok()?;
-        Some(Turn { of_share, of_all })
+        let mut turn = Vec::new();
+        for share in claim.shares {
+            turn.push(self.share(share).acquire_many_owned(permits(claim.weight)).await.ok()?);
+        }
+        turn.push(self.all.clone().acquire_many_owned(permits(claim.bytes)).await.ok()?);
+        Some(Turn(turn))
     }
 
     fn share(&self, key: Share) -> Arc<Semaphore> {
@@ -219,7 +229,7 @@ mod tests {
         let budget = Arc::new(IntakeBudget::new(8 << 20));
         let command = || budget.clone().take(Claim::of_command(100 << 20)).now_or_never();
         let pipeline = |namespace| {
-            let claim = budget.of_pipeline((namespace, &Pipeline::default()), 1024, 1024);
+            let claim = budget.of_pipeline((namespace, None), &Pipeline::default(), 1024, 1024);
             budget.clone().take(claim).now_or_never()
         };
         let stuck = command().unwrap();
@@ -230,5 +240,18 @@ mod tests {
         assert!(pipeline("c").is_none(), "the budget is used up");
         drop(stuck);
         assert!(pipeline("c").is_some());
+    }
+
+    #[test]
+    fn the_namespaces_of_a_queue_together_take_no_more_than_it_holds() {
+        let budget = Arc::new(IntakeBudget::new(64 << 20));
+        let pipeline = |namespace, queue| {
+            let claim =
+                budget.of_pipeline((namespace, Some(queue)), &Pipeline::default(), 512, 1024);
+            budget.clone().take(claim).now_or_never()
+        };
+        let _full = ["a", "b"].map(|it| pipeline(it, (1, false)).unwrap());
+        assert!(pipeline("c", (1, false)).is_none());
+        assert!(pipeline("d", (1, true)).is_some() && pipeline("e", (2, false)).is_some());
     }
 }

@@ -102,6 +102,8 @@ pub enum UserChange {
 pub struct Namespace {
     /// Never 0.
     pub id: u32,
+    /// The same for those that share a region.
+    pub region: u64,
     /// Applies while it is eventual.
     pub atomics: Atomics,
     /// Set if it is sharded.

@@ -282,6 +282,7 @@ impl Routing for MapStore {
     fn namespace(&self, _: &ShardRef) -> Option<Namespace> {
         Some(Namespace {
             id: 1,
+            region: 0,
             atomics: Atomics::Reject,
             sharding: None,
             quota: Default::default(),

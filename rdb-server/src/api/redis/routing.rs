@@ -24,6 +24,7 @@ impl Routing for RedisStore {
         let row = shard.row(&tables)?;
         Some(Namespace {
             id: row.id,
+            region: row.region_id,
             atomics: row.atomics(),
             sharding: row.shard.as_ref().map(|it| it.sharding()),
             quota: row.quota.unwrap_or_default(),
